@@ -146,10 +146,15 @@ pub fn stem(path: &Path) -> Option<(&str, Option<Engine>)> {
     Some(variant.unwrap_or((stem, None)))
 }
 
+/// What is said of a file of more than [`MAX_FILE_BYTES`].
+pub(super) fn too_long() -> At {
+    let what = format!("the file is longer than {MAX_FILE_BYTES} bytes");
+    At::refused(0, &what, LIMIT, "a goal is a page, not a book")
+}
+
 fn read(path: &Path, text: &str, engine: Engine, schedules: Schedules) -> Result<Goal, At> {
     if text.len() > MAX_FILE_BYTES {
-        let what = format!("the file is longer than {MAX_FILE_BYTES} bytes");
-        return Err(At::refused(0, &what, LIMIT, "a goal is a page, not a book"));
+        return Err(too_long());
     }
     if text.trim().is_empty() {
         let hint = "delete it, and `trued goal new` writes a new one";

@@ -6,11 +6,12 @@
 //! file in the middle of being saved is neither taken nor missed. Files that are no
 //! goals (hidden ones, editors' backups, other endings) are passed over.
 
-use super::file::{Goal, MAX_FILE_BYTES, stem};
+use super::file::{Goal, MAX_FILE_BYTES, stem, too_long};
 use super::lint;
 use super::session::{Problem, Source};
 use super::setting::{self, Setting};
-use super::sqlstate::HEADER;
+use super::sqlstate::{FILE, HEADER};
+use super::text::{of_whole, utf8};
 use crate::model::goal::{GoalStatus, SubjectKind};
 use futures::stream::{self, StreamExt as _};
 use std::collections::BTreeMap;
@@ -266,11 +267,9 @@ impl Library {
             };
             match variant {
                 Some(other) if other != engine => {
-                    let why = format!(
-                        "{0}: there is no text for {1}: {name}.sql or {name}.{1}.sql is needed",
-                        path.display(),
-                        engine.as_str()
-                    );
+                    let what = format!("there is no text for {}", engine.as_str());
+                    let hint = format!("{name}.sql or {name}.{}.sql is needed", engine.as_str());
+                    let why = of_whole(&path, &what, FILE, &hint).to_string();
                     found.entry(name).or_insert(Read::Unreadable { path, why });
                 }
                 Some(_) => {
@@ -428,18 +427,19 @@ async fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
 
 async fn open(path: PathBuf) -> Read {
     let bound = u64::try_from(MAX_FILE_BYTES).unwrap_or(u64::MAX);
+    let unread = |error: io::Error| {
+        of_whole(&path, &error.to_string(), FILE, "see where a link leads, and whether trued may read there")
+    };
     let read = async {
-        if tokio::fs::metadata(&path).await?.len() > bound {
-            return Err(io::Error::other(format!("longer than {MAX_FILE_BYTES} bytes")));
+        if tokio::fs::metadata(&path).await.map_err(unread)?.len() > bound {
+            return Err(too_long().in_file(&path, ""));
         }
-        tokio::fs::read(&path).await
+        utf8(&path, tokio::fs::read(&path).await.map_err(unread)?)
     };
-    let why = match read.await.map(|bytes| super::text::utf8(&path, bytes)) {
-        Ok(Ok(text)) => return Read::Text { path, text },
-        Ok(Err(error)) => error.to_string(),
-        Err(error) => format!("{}: {error}", path.display()),
-    };
-    Read::Unreadable { path, why }
+    match read.await {
+        Ok(text) => Read::Text { path, text },
+        Err(error) => Read::Unreadable { path, why: error.to_string() },
+    }
 }
 
 #[cfg(test)]

@@ -67,6 +67,13 @@ impl At {
     }
 }
 
+/// What is wrong with a file as a whole, such as that it is gone: told at its beginning, so that whoever reads errors,
+/// an editor or a rule over logs, meets one form.
+#[must_use]
+pub fn of_whole(path: &Path, what: &str, code: &str, hint: &str) -> FileError {
+    At::refused(0, what, code, hint).in_file(path, "")
+}
+
 /// What was read of a file as text.
 ///
 /// # Errors

@@ -63,17 +63,17 @@ const EDITS: [Edit; 8] = [
             std::os::unix::fs::symlink(goals.with_file_name("nowhere.sql"), &link).expect("linked");
             std::fs::rename(link, goals.join("probe.sql")).expect("swapped");
         },
-        said: Some([&["probe.sql: ", "No such file"], &["probe.sql: ", "No such file"]]),
+        said: Some([&["probe.sql:1:1: No such file", "(58P01); see where a link leads"]; 2]),
     },
     Edit {
         name: "deleted",
         make: |goals| std::fs::remove_file(goals.join("probe.sql")).expect("removed"),
-        said: Some([&["probe.sql: the file is gone"], &["probe.sql: the file is gone"]]),
+        said: Some([&["probe.sql:1:1: the file is gone (58P01); the goal"]; 2]),
     },
     Edit {
         name: "renamed",
         make: |goals| std::fs::rename(goals.join("probe.sql"), goals.join("probes.sql")).expect("renamed"),
-        said: Some([&["probe.sql: the file is gone"], &["probe.sql: the file is gone"]]),
+        said: Some([&["probe.sql:1:1: the file is gone (58P01); the goal"]; 2]),
     },
     Edit {
         name: "an editor's backup files",

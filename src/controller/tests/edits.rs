@@ -87,10 +87,10 @@ async fn each_bad_edit_is_told_within_thirty_seconds_and_what_ran_before_it_runs
         "linked.sql:5:8: no such column: nmae (42703); did you mean \"name\"?"
     };
     let told = [
-        ("deleted", "deleted.sql: the file is gone (58P01); the goal itself goes 10 minutes after it"),
+        ("deleted", "deleted.sql:1:1: the file is gone (58P01); the goal itself goes 10 minutes after it"),
         ("half", "half.sql:5:41: the file ends in the middle of a line: it may be half-written (42601); end it"),
         ("linked", column),
-        ("renamed", "renamed.sql: the file is gone (58P01); the goal itself goes 10 minutes after it"),
+        ("renamed", "renamed.sql:1:1: the file is gone (58P01); the goal itself goes 10 minutes after it"),
         ("other", "other.sql:1:10: goal \"renamed\" must have the name of its file"),
     ];
     stage

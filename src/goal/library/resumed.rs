@@ -68,12 +68,12 @@ impl Library {
 
 /// What is said of a goal whose file is gone.
 fn gone(running: Option<&Goal>, after: Duration) -> String {
-    let path = running.map(|goal| goal.path.display().to_string()).unwrap_or_default();
+    let path = running.map_or(Path::new(""), |goal| &goal.path);
     let minutes = after.as_secs() / 60;
-    format!(
-        "{path}: the file is gone ({FILE}); the goal itself goes {minutes} minutes after it, and if that is meant \
-         there is nothing to do"
-    )
+    let hint = format!(
+        "the goal itself goes {minutes} minutes after it, and if that is meant there is nothing to do"
+    );
+    crate::goal::text::of_whole(path, "the file is gone", FILE, &hint).to_string()
 }
 
 async fn kept_goal(path: &Path, text: &str, source: &Source, repairs: &Repairs) -> Result<Goal, Problem> {

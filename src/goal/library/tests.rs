@@ -176,7 +176,7 @@ async fn a_goal_whose_file_is_gone_runs_on_for_a_while_and_says_so() {
     assert!(library.reload().await.unwrap());
     assert!(
         error(&library, "one")
-            .contains("one.sql: the file is gone (58P01); the goal itself goes 10 minutes after it")
+            .contains("one.sql:1:1: the file is gone (58P01); the goal itself goes 10 minutes after it")
     );
     assert_eq!(library.running().count(), 1);
     assert!(library.get("one").unwrap().without_file);

@@ -67,7 +67,8 @@ async fn a_start_that_lacks_a_goals_file_has_as_much_patience_as_who_saw_it_go()
     assert!(!library.reload().await.unwrap());
     assert_eq!(library.running().count(), 1);
     assert!(
-        error(&library, "one").contains("one.sql: the file is gone (58P01); the goal itself goes 10 minutes")
+        error(&library, "one")
+            .contains("one.sql:1:1: the file is gone (58P01); the goal itself goes 10 minutes")
     );
     library.gone_after = Duration::ZERO;
     assert!(library.reload().await.unwrap());
