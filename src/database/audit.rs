@@ -2,6 +2,7 @@
 use super::transaction::{Tx, within};
 use super::{Database, Doing, Result, on, on_writer};
 use crate::model::Millis;
+use crate::model::brake::Brake;
 use sqlx::types::Json;
 
 /// One change by a person.
@@ -50,6 +51,22 @@ impl Note {
             subject: subject.to_owned(),
             reason: Some("the goal went with its file".to_owned()),
             detail,
+        }
+    }
+
+    /// A brake began to hold, or let go by itself: its own row is gone soon after, and tells nobody why repairs stood.
+    pub(super) fn of_brake(brake: &Brake) -> Self {
+        let (what, reason) = if brake.holds {
+            ("brake.hold", brake.reason.as_str())
+        } else {
+            ("brake.clear", "its cause is gone")
+        };
+        Self {
+            who: "trued".to_owned(),
+            what: what.to_owned(),
+            subject: brake.name.clone(),
+            reason: Some(reason.to_owned()),
+            detail: serde_json::json!({ "since": brake.since }),
         }
     }
 

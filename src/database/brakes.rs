@@ -2,6 +2,7 @@
 //!
 //! What a brake becomes is decided in `model::brake`; here it is remembered. A finding that
 //! a brake holds names it, so that a release takes exactly its findings, in batches.
+use super::audit::Note;
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
 use super::{Database, Doing, Result, on};
@@ -85,6 +86,9 @@ pub(super) async fn looked(tx: &mut Tx, name: &str, look: &Look) -> Result<Optio
     let after = brake::after(name, before.clone(), look);
     if let Some(brake) = after.as_ref().filter(|_| after != before) {
         write(tx, brake).await?;
+        if brake.holds != before.is_some_and(|before| before.holds) {
+            Note::of_brake(brake).keep(tx).await?;
+        }
     }
     Ok(after)
 }

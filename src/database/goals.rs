@@ -124,7 +124,7 @@ pub async fn record_population(db: &Database, goal: &str, population: Option<i64
 
 /// Closes the findings of the goals in the set, and removes the goals and their brakes. When that was is noted for
 /// [`lock`].
-const fn forgetting(engine: super::Engine) -> [&'static str; 5] {
+const fn forgetting(engine: super::Engine) -> [&'static str; 6] {
     [
         engine.text(
             "/* goals::note_removal, sqlite */ INSERT INTO counters (name, value) \
@@ -157,6 +157,16 @@ const fn forgetting(engine: super::Engine) -> [&'static str; 5] {
             "/* goals::forget, sqlite */ DELETE FROM goal_states \
               WHERE goal IN (SELECT value FROM json_each($1))",
             "/* goals::forget, postgres */ DELETE FROM goal_states WHERE goal = ANY($1)",
+        ),
+        engine.text(
+            "/* goals::audit_brakes, sqlite */ INSERT INTO audit (at, who, what, subject, reason, detail) \
+             SELECT now, 'trued', 'brake.clear', name, 'the goal went with its file', '{}' FROM brakes, clock \
+              WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+                AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
+            "/* goals::audit_brakes, postgres */ INSERT INTO audit (at, who, what, subject, reason, detail) \
+             SELECT now, 'trued', 'brake.clear', name, 'the goal went with its file', '{}' FROM brakes, clock \
+              WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+                AND substr(name, strpos(name, ':') + 1) = ANY($1)",
         ),
         engine.text(
             "/* goals::forget_brakes, sqlite */ DELETE FROM brakes \

@@ -48,6 +48,19 @@ on_each_engine! {
         assert_eq!(number(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, 13);
     }
 
+    async fn the_audit_has_once_that_a_brake_began_to_hold_and_once_that_it_let_go(db) {
+        for found in [11, 12, 1, 1, 1, 1, 1] {
+            merge(db, braked(next_moment(db).await), &repository_rows(1..=found)).await;
+        }
+        let held = "SELECT count(*) FROM audit WHERE what = 'brake.hold' AND subject = 'goal:a' AND reason LIKE '11 %'";
+        assert_eq!(number(db, held).await, 1);
+        assert_eq!(number(db, "SELECT count(*) FROM audit WHERE what = 'brake.clear'").await, 1);
+        assert_eq!(number(db, "SELECT count(*) FROM audit").await, 2);
+        merge(db, braked(next_moment(db).await), &repository_rows(1..=11)).await;
+        crate::database::goals::declare(db, &[]).await.expect("the goal goes");
+        assert_eq!(number(db, "SELECT count(*) FROM audit WHERE what = 'brake.clear'").await, 2);
+    }
+
     async fn what_was_approved_of_a_goals_text_does_not_hold_for_an_edit_of_it(db) {
         merge(db, braked(next_moment(db).await), &repository_rows(1..=11)).await;
         brakes::approve(db, &["goal:a".to_owned()], "local", "a real flood").await.expect("approved");
