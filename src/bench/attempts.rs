@@ -1,17 +1,21 @@
 //! What an attempt costs that does nothing: dispatched, reminded of, claimed, rechecked, done, recorded.
 //!
 //! The dispatch loop and the queue are the real ones, with the limits of repairs lifted; two workers of 64 attempts have
-//! a handler that reads the attempt's facts and writes its ending. The backlog is kept full.
+//! a handler that asks a shipped goal about the subject, as workers do, and writes the ending. The backlog is kept full.
 
 use super::agents::{self, Manner};
 use super::meter::{Each, Meter, ratio};
 use crate::controller::{Pace, Settings};
 use crate::database::sample::{self, Sample};
 use crate::database::{Database, attempts};
+use crate::goal::session::{Rechecks, Source};
+use crate::goal::shipped;
+use crate::goal::value::Value;
 use crate::model::attempt::{AttemptEvent, Ending, Step};
 use crate::model::chance::Chance;
 use crate::queue::{self, Handler, Nudge, Redis, RedisSettings, Reminders, Workers};
 use crate::shutdown::Shutdown;
+use anyhow::Context as _;
 use futures::FutureExt as _;
 use serde::Serialize;
 use std::io::{Read as _, Write as _};
@@ -31,6 +35,9 @@ const LOOK: Duration = Duration::from_millis(100);
 /// A goal that never runs, since it has no query. Without its file the controller would take it for one that is gone, and
 /// close its findings, which are all that there is to do.
 const GOAL: (&str, &str) = ("bench.sql", "-- goal: bench\n");
+
+/// The goal that is asked before each attempt.
+const RECHECKED: &str = "replicas-verified";
 
 /// What is measured.
 #[derive(Debug, Clone)]
@@ -102,7 +109,7 @@ async fn begin(
             steps: Step::ALL.to_vec(),
             sweep: Duration::from_secs(1),
         };
-        let (work, db, reminders) = (worker(db.clone(), &nudge, ended), db.clone(), reminders.clone());
+        let (work, db, reminders) = (worker(db.clone(), &nudge, ended)?, db.clone(), reminders.clone());
         let (chance, stop) = (Arc::clone(&chance), shutdown.token());
         shutdown.spawn_once(async move { queue::run(workers, db, &reminders, work, chance, stop).await });
     }
@@ -127,23 +134,29 @@ fn carried(
 }
 
 /// Rechecks, does nothing, and records.
-fn worker(db: Database, nudge: &Nudge, ended: &Arc<AtomicI64>) -> Handler {
-    let (nudge, ended) = (nudge.clone(), Arc::clone(ended));
-    Arc::new(move |attempt| {
-        let (db, nudge, ended) = (db.clone(), nudge.clone(), Arc::clone(&ended));
+fn worker(db: Database, nudge: &Nudge, ended: &Arc<AtomicI64>) -> anyhow::Result<Handler> {
+    let source = Source::new(db.url())?;
+    let goal = shipped::shipped(source.engine())?.into_iter().find(|goal| goal.name == RECHECKED);
+    let mut goal = goal.with_context(|| format!("no goal {RECHECKED} is shipped"))?;
+    // Every copy is due.
+    goal.params.insert("age".to_owned(), Value::Integer(0));
+    let shared = Arc::new((db, nudge.clone(), Arc::clone(ended), Rechecks::new(source), Arc::new(goal)));
+    Ok(Arc::new(move |attempt| {
+        let shared = Arc::clone(&shared);
         async move {
-            if !matches!(attempts::holds(&db, attempt.id, attempt.epoch).await, Ok(true)) {
+            let (db, nudge, ended, rechecks, goal) = &*shared;
+            if rechecks.holds(goal, &attempt.subject).await != Ok(true) {
                 return;
             }
             let message = "nothing to do".to_owned();
             let ending = Ending { event: AttemptEvent::Succeed, message, bytes: 0, blame: None };
-            if matches!(attempts::finish(&db, attempt.id, attempt.epoch, &ending, 0).await, Ok(true)) {
+            if matches!(attempts::finish(db, attempt.id, attempt.epoch, &ending, 0).await, Ok(true)) {
                 ended.fetch_add(1, Ordering::Relaxed);
                 nudge.dispatch();
             }
         }
         .boxed()
-    })
+    }))
 }
 
 async fn watch(db: &Database, ask: &Ask, ended: &AtomicI64) -> anyhow::Result<Cost> {

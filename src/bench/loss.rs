@@ -13,7 +13,7 @@ use crate::database::evaluations::{self, EvaluationRow};
 use crate::database::{Database, Engine, fileservers, sample};
 use crate::fleet::Agents;
 use crate::goal::Goal;
-use crate::goal::session::Source;
+use crate::goal::session::{Rechecks, Source};
 use crate::goal::shipped;
 use crate::model::Millis;
 use crate::model::chance::Chance;
@@ -207,21 +207,23 @@ async fn join(
 
 /// Asks shipped goals again.
 struct Asking {
-    source: Source,
-    goals: BTreeMap<String, Goal>,
+    rechecks: Rechecks,
+    goals: BTreeMap<String, Arc<Goal>>,
 }
 
 impl Asking {
     fn new(source: Source) -> anyhow::Result<Self> {
-        let goals =
-            shipped::shipped(source.engine())?.into_iter().map(|goal| (goal.name.clone(), goal)).collect();
-        Ok(Self { source, goals })
+        let goals = shipped::shipped(source.engine())?
+            .into_iter()
+            .map(|goal| (goal.name.clone(), Arc::new(goal)))
+            .collect();
+        Ok(Self { rechecks: Rechecks::new(source), goals })
     }
 }
 
 impl Recheck for Asking {
     fn holds<'a>(&'a self, goal: &'a str, subject: &'a Subject) -> BoxFuture<'a, Option<bool>> {
-        async move { self.source.recheck(self.goals.get(goal)?, subject).await.ok() }.boxed()
+        async move { self.rechecks.holds(self.goals.get(goal)?, subject).await.ok() }.boxed()
     }
 }
 

@@ -4,6 +4,7 @@ use super::*;
 
 mod kept;
 mod plans;
+mod rechecks;
 mod turns;
 
 #[test]

@@ -1,9 +1,10 @@
 //! Evaluating: one read-only session per evaluation, on either engine, with bounds of time and rows.
 //!
 //! A session shares no connection with the rest of the program, lives for one question
-//! and is closed after it. It promises that nothing is changed, that it ends soon after
-//! the goal's timeout, and that no more rows than `max-rows` are kept. Texts that were
-//! read at run time are handed to an engine here and nowhere else.
+//! and is closed after it; only [`Rechecks`] asks one goal several in a row. It promises
+//! that nothing is changed, that it ends soon after the goal's timeout, and that no more
+//! rows than `max-rows` are kept. Texts that were read at run time are handed to an engine
+//! here and nowhere else.
 
 use super::Goal;
 use super::contract::{self, Column};
@@ -23,10 +24,12 @@ use tokio::sync::mpsc;
 mod explain;
 pub mod plan;
 mod postgres;
+mod rechecks;
 mod rows;
 mod source;
 mod sqlite;
 
+pub use rechecks::Rechecks;
 use rows::{Sending, Taker};
 use source::Place;
 pub use source::{Names, Source};
@@ -219,7 +222,10 @@ impl Source {
         let trace = postgres::Trace::default();
         let asking = async {
             match place {
-                Place::Sqlite(door) => sqlite::recheck(door, goal, &subject, now, timeout).await,
+                Place::Sqlite(door) => {
+                    let alone = std::slice::from_ref(&subject);
+                    Ok(sqlite::recheck(door, goal, alone, now, timeout).await?.contains(&true))
+                }
                 Place::Postgres(door) => postgres::recheck(door, goal, &subject, now, timeout, &trace).await,
             }
         };
@@ -362,22 +368,32 @@ fn sample(goal: &Goal) -> Subject {
     }
 }
 
-/// The query for one subject: the goal's own recheck, or the goal narrowed. The second is how many bytes stand
-/// before the goal's text.
-fn recheck_text(goal: &Goal, subject: &Subject) -> (String, usize, Vec<Value>) {
+/// The query for one subject: the goal's own recheck, or the goal narrowed; and how many bytes stand before the goal's
+/// text. `placeholder` writes the one of a number, where it may stand for the subject.
+fn recheck_text(goal: &Goal, placeholder: impl Fn(usize) -> String) -> (String, usize) {
     if let Some(query) = &goal.recheck {
-        return (query.text.clone(), 0, Vec::new());
+        return (query.with_placeholders(placeholder), 0);
     }
     let head = "/* goal.recheck */ SELECT 1 FROM (";
-    let mut text = format!("{head}{}\n) AS g WHERE ", goal.query.text);
-    let mut values = Vec::new();
-    for (index, column) in subject_columns(goal).iter().enumerate() {
-        let and = if index == 0 { "" } else { " AND " };
-        text.extend([and, "g.", column, " = $", &(goal.query.names.len() + index + 1).to_string()]);
-        values.extend(named(column, 0, Some(subject)));
+    let columns = subject_columns(goal).iter().zip(goal.query.names.len() + 1..);
+    let narrowed: Vec<_> =
+        columns.map(|(column, number)| format!("g.{column} = {}", placeholder(number))).collect();
+    (format!("{head}{}\n) AS g WHERE {} LIMIT 1", goal.query.text, narrowed.join(" AND ")), head.len())
+}
+
+/// A placeholder as engines read it.
+fn plain(number: usize) -> String {
+    format!("${number}")
+}
+
+/// What the placeholders of [`recheck_text`] are bound to, in their order.
+fn recheck_values(goal: &Goal, subject: &Subject, now: Millis) -> Result<Vec<Value>, Problem> {
+    if let Some(query) = &goal.recheck {
+        return bindings(goal, query, now, Some(subject));
     }
-    text.push_str(" LIMIT 1");
-    (text, head.len(), values)
+    let mut values = bindings(goal, &goal.query, now, Some(subject))?;
+    values.extend(subject_columns(goal).iter().filter_map(|column| named(column, now, Some(subject))));
+    Ok(values)
 }
 
 #[cfg(test)]

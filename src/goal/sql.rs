@@ -13,7 +13,7 @@ use super::text::{At, nearest};
 use super::token::{Kind, Token, tokens};
 
 /// One admitted statement.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Query {
     /// What the engine gets, without a semicolon.
     pub text: String,
@@ -22,6 +22,8 @@ pub struct Query {
     /// The bare and quoted names in it, for suggestions.
     pub words: Vec<String>,
     pieces: Vec<Piece>,
+    /// Where each placeholder stands in the text, and its number.
+    placeholders: Vec<(std::ops::Range<usize>, usize)>,
 }
 
 /// A run of the query's text and where it stands in the file.
@@ -46,6 +48,16 @@ impl Query {
     pub fn file_offset_of_char(&self, n: usize) -> usize {
         let at = self.text.char_indices().nth(n.saturating_sub(1)).map_or(self.text.len(), |(at, _)| at);
         self.file_offset(at)
+    }
+
+    /// [`Query::text`] with something else for each placeholder, by its number from 1. Strings and comments stay.
+    #[must_use]
+    pub fn with_placeholders(&self, instead: impl Fn(usize) -> String) -> String {
+        let mut text = self.text.clone();
+        for (place, number) in self.placeholders.iter().rev() {
+            text.replace_range(place.clone(), &format!(" {} ", instead(*number)));
+        }
+        text
     }
 }
 
@@ -262,7 +274,7 @@ fn is_lock(source: &str, token: &Token) -> bool {
 /// Writes ` $n ` for each name, the spaces keeping it apart from what stands beside it; and, on SQLite, quoted
 /// names in backticks: in double quotes it takes a name that is no column for a string, without a word.
 fn bind(source: &str, all: &[Token], engine: Engine, known: &[String]) -> Result<Query, At> {
-    let mut query = Query { text: String::new(), names: Vec::new(), words: Vec::new(), pieces: Vec::new() };
+    let mut query = Query::default();
     let end = all.last().map_or(source.len(), |last| last.end);
     let mut from = all.first().map_or(end, |first| first.start);
     for token in all {
@@ -271,7 +283,12 @@ fn bind(source: &str, all: &[Token], engine: Engine, known: &[String]) -> Result
         }
         let written = token.text(source);
         let replaced = match token.kind {
-            Kind::Param => format!(" ${} ", query.number(written, token.start, known)?),
+            Kind::Param => {
+                let number = query.number(written, token.start, known)?;
+                let (placeholder, at) = (format!(" ${number} "), query.text.len() + token.start - from);
+                query.placeholders.push((at..at + placeholder.len(), number));
+                placeholder
+            }
             Kind::Quoted if engine == Engine::Sqlite && written.starts_with('"') => {
                 backticks(token, written)?
             }

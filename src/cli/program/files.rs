@@ -8,7 +8,7 @@ use crate::controller::known::follow;
 use crate::database::Database;
 use crate::goal::Goal;
 use crate::goal::library::{Entry, Fallbacks, Library};
-use crate::goal::session::{Problem, Source};
+use crate::goal::session::{Problem, Rechecks, Source};
 use crate::goal::setting::{self, Setting};
 use crate::http;
 use crate::model::finding::Subject;
@@ -249,10 +249,10 @@ pub async fn load(directory: &Path, source: Source, repairs: &Repairs) -> anyhow
 }
 
 /// Asks the goals of this process again.
-#[derive(Debug, Clone)]
+#[derive(Debug)]
 pub struct Asking {
-    /// Where they are asked.
-    pub source: Source,
+    /// Who asks them.
+    pub rechecks: Rechecks,
     /// Which they are.
     pub goals: Shared,
 }
@@ -261,7 +261,7 @@ impl Recheck for Asking {
     fn holds<'a>(&'a self, goal: &'a str, subject: &'a Subject) -> BoxFuture<'a, Option<bool>> {
         async move {
             let running = self.goals.running(goal)?;
-            match self.source.recheck(&running, subject).await {
+            match self.rechecks.holds(&running, subject).await {
                 Ok(holds) => Some(holds),
                 Err(problem) => {
                     tracing::warn!(goal.name = goal, subject = %subject, "recheck: {}", problem.message);

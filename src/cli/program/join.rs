@@ -16,7 +16,7 @@ use crate::database::fleet::Fleet;
 use crate::database::{Database, parts};
 use crate::fleet::Agents;
 use crate::goal::library::Fallbacks;
-use crate::goal::session::Source;
+use crate::goal::session::{Rechecks, Source};
 use crate::goal::setting::Setting;
 use crate::http;
 use crate::model::chance::Chance;
@@ -189,7 +189,10 @@ impl Base {
             database: self.db.clone(),
             agents: Agents::new(enrolment)?.by(&self.clock),
             repairs: self.repairs.clone(),
-            recheck: Arc::new(Asking { source: self.source.clone(), goals: self.goals.clone() }),
+            recheck: Arc::new(Asking {
+                rechecks: Rechecks::new(self.source.clone()),
+                goals: self.goals.clone(),
+            }),
             programs: worker::Programs::new(self.config.worker.exec),
             reminders: self.reminders.clone(),
             nudge: self.nudge.clone(),

@@ -3,7 +3,8 @@
 //! for with that forbidden: what is read whole even then will be read whole when the fleet has grown.
 
 use super::{
-    CHECK_TIMEOUT, Place, Problem, Source, bindings, postgres, recheck_text, sample, sqlite, within,
+    CHECK_TIMEOUT, Place, Problem, Source, plain, postgres, recheck_text, recheck_values, sample, sqlite,
+    within,
 };
 use crate::goal::Goal;
 use crate::goal::file::Population;
@@ -75,12 +76,7 @@ pub(super) fn recheck(goal: &Goal) -> Result<Option<(String, Vec<Value>)>, Probl
     if goal.repair.is_none() {
         return Ok(None);
     }
-    let subject = sample(goal);
-    let query = goal.recheck.as_ref().unwrap_or(&goal.query);
-    let mut bound = bindings(goal, query, 0, Some(&subject))?;
-    let (text, _, more) = recheck_text(goal, &subject);
-    bound.extend(more);
-    Ok(Some((text, bound)))
+    Ok(Some((recheck_text(goal, plain).0, recheck_values(goal, &sample(goal), 0)?)))
 }
 
 /// Tables that are read whole, each once, with the rows that the fleet's counters have of them.

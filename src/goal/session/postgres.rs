@@ -8,8 +8,8 @@
 use super::explain::{self, Known, Names, Said};
 use super::source::{Host, Login};
 use super::{
-    Evaluated, OPENING, Problem, Sending, Taker, bindings, duration, no_count, queries, recheck_text,
-    run_time, sample,
+    Evaluated, OPENING, Problem, Sending, Taker, bindings, duration, no_count, plain, queries, recheck_text,
+    recheck_values, run_time, sample,
 };
 use crate::goal::contract::{Column, Type};
 use crate::goal::file::Population;
@@ -29,6 +29,7 @@ use sqlx::{
 use std::sync::{Arc, Mutex, PoisonError};
 
 mod entry;
+pub mod kept;
 pub mod plan;
 
 use entry::{Entry, is_no_entry};
@@ -140,14 +141,7 @@ impl From<Problem> for Failed {
 async fn open(door: &Door, timeout: Millis, trace: &Trace) -> Result<PgConnection, Problem> {
     let opening = async {
         let mut connection = door.goals.connect(door.place()).await?;
-        let text = "/* goal.begin */ BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY";
-        sqlx::query(text).execute(&mut connection).await?;
-        if door.fleet {
-            // A session that nobody waits for any more ends before its timeout.
-            let text = "/* goal.listen */ SET LOCAL client_connection_check_interval = '1s'";
-            sqlx::query(text).execute(&mut connection).await?;
-        }
-        bound(&mut connection, timeout).await?;
+        begin(&mut connection, door.fleet, timeout).await?;
         let text = "/* goal.session */ SELECT pid, backend_start::text FROM pg_stat_activity
                      WHERE pid = pg_backend_pid()";
         trace.set(sqlx::query_as(text).fetch_one(&mut connection).await?);
@@ -155,6 +149,18 @@ async fn open(door: &Door, timeout: Millis, trace: &Trace) -> Result<PgConnectio
     };
     let opened = tokio::time::timeout(duration(timeout).min(OPENING), opening).await;
     opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| away(&error))
+}
+
+async fn begin(connection: &mut PgConnection, fleet: bool, timeout: Millis) -> Result<(), sqlx::Error> {
+    let text = if fleet {
+        // A session that nobody waits for any more ends before its timeout.
+        "/* goal.begin */ BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
+         SET LOCAL client_connection_check_interval = '1s'"
+    } else {
+        "/* goal.begin */ BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
+    };
+    sqlx::raw_sql(text).execute(&mut *connection).await?;
+    bound(connection, timeout).await
 }
 
 fn away(error: &sqlx::Error) -> Problem {
@@ -283,7 +289,7 @@ async fn clock(connection: &mut PgConnection, fleet: bool) -> Result<Millis, sql
     } else {
         "/* goal.now */ SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
     };
-    sqlx::query_scalar(text).fetch_one(connection).await
+    sqlx::query_scalar(text).persistent(false).fetch_one(connection).await
 }
 
 fn values(goal: &Goal, row: u64, text: &str) -> Result<Map<String, Json>, Problem> {
@@ -331,9 +337,7 @@ pub async fn recheck(
             Some(now) => now,
             None => clock(&mut connection, door.fleet).await?,
         };
-        let (text, head, more) = recheck_text(goal, subject);
-        let mut bound = bindings(goal, query, now, Some(subject))?;
-        bound.extend(more);
+        let ((text, head), bound) = (recheck_text(goal, plain), recheck_values(goal, subject, now)?);
         let asked = sqlx::query_with(run_time(text), arguments(&bound)?).persistent(false);
         let row = asked.fetch_optional(&mut connection).await;
         Ok::<_, Failed>(row.map_err(|error| Failed::Sql(error, Some(head)))?.is_some())
@@ -349,17 +353,19 @@ pub async fn recheck(
 }
 
 fn arguments(values: &[Value]) -> Result<PgArguments, sqlx::Error> {
-    use sqlx::Arguments as _;
     let mut arguments = PgArguments::default();
-    for value in values {
-        match value {
-            Value::Integer(number) => arguments.add(*number),
-            Value::Fraction(number) => arguments.add(*number),
-            Value::Text(text) => arguments.add(text.as_str()),
-        }
-        .map_err(sqlx::Error::Encode)?;
-    }
+    values.iter().try_for_each(|value| add(&mut arguments, value))?;
     Ok(arguments)
+}
+
+fn add(arguments: &mut PgArguments, value: &Value) -> Result<(), sqlx::Error> {
+    use sqlx::Arguments as _;
+    match value {
+        Value::Integer(number) => arguments.add(*number),
+        Value::Fraction(number) => arguments.add(*number),
+        Value::Text(text) => arguments.add(text.as_str()),
+    }
+    .map_err(sqlx::Error::Encode)
 }
 
 async fn explained(

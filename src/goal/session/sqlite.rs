@@ -5,8 +5,8 @@
 
 use super::explain::{self, Known, Names, Said, words_at};
 use super::{
-    Evaluated, OPENING, Problem, Sending, Taker, bindings, duration, no_count, queries, recheck_text,
-    run_time, sample,
+    Evaluated, OPENING, Problem, Sending, Taker, bindings, duration, no_count, plain, queries, recheck_text,
+    recheck_values, run_time, sample,
 };
 use crate::goal::contract::{Column, Type};
 use crate::goal::file::Population;
@@ -229,13 +229,14 @@ async fn population(session: &mut Session, goal: &Goal, now: Millis) -> Result<O
     }
 }
 
+/// Whether the goal returns each of these, in their order.
 pub async fn recheck(
     door: &Door,
     goal: &Goal,
-    subject: &Subject,
+    subjects: &[Subject],
     now: Option<Millis>,
     timeout: Millis,
-) -> Result<bool, Problem> {
+) -> Result<Vec<bool>, Problem> {
     let mut session = Session::open(door, timeout).await?;
     let query = goal.recheck.as_ref().unwrap_or(&goal.query);
     let found = async {
@@ -243,12 +244,15 @@ pub async fn recheck(
             Some(now) => now,
             None => session.now().await?,
         };
-        let (text, _, more) = recheck_text(goal, subject);
-        let mut bound = bindings(goal, query, now, Some(subject))?;
-        bound.extend(more);
+        let (text, _) = recheck_text(goal, plain);
         sealed(&mut session, goal, query, &text).await?;
-        let query = sqlx::query_with(run_time(text), arguments(&bound)?).persistent(false);
-        Ok::<_, Failed>(query.fetch_optional(&mut session.connection).await?.is_some())
+        let mut found = Vec::with_capacity(subjects.len());
+        for subject in subjects {
+            let bound = arguments(&recheck_values(goal, subject, now)?)?;
+            let query = sqlx::query_with(run_time(text.clone()), bound).persistent(false);
+            found.push(query.fetch_optional(&mut session.connection).await?.is_some());
+        }
+        Ok::<_, Failed>(found)
     }
     .await;
     match found {
