@@ -5,6 +5,7 @@
 //! written by different functions and never by one.
 use super::rows::{self, FileserverRow};
 use super::transaction::{Tx, within};
+use super::values::Ids;
 use super::{Database, DatabaseError, Doing, Result, on, on_writer, parts};
 use crate::model::Millis;
 use crate::model::fleet::{Fileserver, Health, Intent};
@@ -27,6 +28,29 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
     )
     .fetch_all(p).await)
     .doing("reading the fileservers")?;
+    rows::all(rows)
+}
+
+/// Those of these that there are, in no order.
+///
+/// # Errors
+/// When the engine fails.
+pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserver>> {
+    let text = db.engine().text(
+        "/* fileservers::by_ids, sqlite */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
+                f.health_since, f.offline_ms, f.counts, f.empty_since, f.compared_start_id, f.start_id, f.root_id, f.root, \
+                f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+                f.git_version, f.inventory_generation, f.seen_at \
+           FROM fileservers f JOIN racks r ON r.id = f.rack_id WHERE f.id IN (SELECT value FROM json_each($1))",
+        "/* fileservers::by_ids, postgres */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
+                f.health_since, f.offline_ms, f.counts, f.empty_since, f.compared_start_id, f.start_id, f.root_id, f.root, \
+                f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
+                f.git_version, f.inventory_generation, f.seen_at \
+           FROM fileservers f JOIN racks r ON r.id = f.rack_id WHERE f.id = ANY($1)",
+    );
+    let ids = Ids(ids.iter().map(|id| id.0).collect());
+    let rows: Vec<FileserverRow> =
+        on!(db, p => sqlx::query_as(text).bind(&ids).fetch_all(p).await).doing("reading some fileservers")?;
     rows::all(rows)
 }
 

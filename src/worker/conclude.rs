@@ -89,8 +89,7 @@ impl Worker {
     async fn raise_epoch(&self, attempt: &Attempt) {
         let raised = async {
             let (repository, here) = (attempt.plan.repository_id?, attempt.plan.destination_id?);
-            let all = fileservers::all(&self.database).await.ok()?;
-            let one = all.into_iter().find(|one| one.id == here)?;
+            let one = fileservers::by_ids(&self.database, &[here]).await.ok()?.pop()?;
             let end = End { name: one.name, url: one.url };
             let seen = self.agents.epochs(&end, repository).await.ok()?;
             let pushes = pushes::catch_up(&self.database, repository, seen.push).await.ok()?;
@@ -220,8 +219,7 @@ impl Worker {
         let repository = repositories::by_ids(&self.database, &[id]).await.unwrap_or_default();
         let name = repository.into_iter().next().map_or_else(|| format!("repository {id}"), |one| one.name);
         let Some(place) = place else { return name };
-        let all = fileservers::all(&self.database).await.unwrap_or_default();
-        let place = all.into_iter().find(|one| one.id == place);
+        let place = fileservers::by_ids(&self.database, &[place]).await.unwrap_or_default().pop();
         format!("{name} on {}", place.map_or_else(|| "a fileserver that is gone".to_owned(), |one| one.name))
     }
 }

@@ -122,8 +122,7 @@ impl Worker {
             (about.repository_id, about.repository) = (Some(id.0), Some(known.name));
         }
         if let Some(id) = subject.fileserver() {
-            let all = fileservers::all(&self.database).await?;
-            let Some(known) = all.into_iter().find(|one| one.id == id) else {
+            let Some(known) = fileservers::by_ids(&self.database, &[id]).await?.pop() else {
                 return Err(Outcome::Stale(format!("fileserver {id} left the fleet")));
             };
             (about.fileserver_id, about.fileserver) = (Some(id.0), Some(known.name));

@@ -2,21 +2,21 @@
 
 use super::outcome::Outcome;
 use crate::database::{self, Database, fileservers, pushes, repositories};
-use crate::model::attempt::{Plan, Step};
+use crate::model::attempt::{Attempt, Plan, Step};
 use crate::model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository};
 use crate::model::grant::End;
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::Identity;
 use std::collections::BTreeMap;
 
-/// One repository, its replicas, and all fileservers.
+/// One repository, its replicas, and the fileservers that matter to it.
 #[derive(Debug, Clone)]
 pub(super) struct Facts {
     /// The repository.
     pub(super) repository: Repository,
     /// Its replicas, any state.
     pub(super) replicas: Vec<Replica>,
-    /// All fileservers.
+    /// Those of the replicas, and those that the attempt names: a few of hundreds.
     pub(super) fileservers: BTreeMap<FileserverId, Fileserver>,
     /// The epoch of the last closed push: checksums are taken behind a fence up to it. A push that is open is not
     /// ended by that.
@@ -36,10 +36,17 @@ pub(super) struct Ends {
 
 impl Facts {
     /// Reads them; none: there is no such repository.
-    pub(super) async fn read(db: &Database, id: RepositoryId) -> database::Result<Option<Self>> {
+    pub(super) async fn read(
+        db: &Database,
+        id: RepositoryId,
+        attempt: &Attempt,
+    ) -> database::Result<Option<Self>> {
         let Some(repository) = repositories::by_ids(db, &[id]).await?.pop() else { return Ok(None) };
         let replicas = repositories::replicas_of(db, &[id]).await?;
-        let fileservers = fileservers::all(db).await?.into_iter().map(|one| (one.id, one)).collect();
+        let named = [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
+        let ids: Vec<_> =
+            replicas.iter().map(|one| one.fileserver_id).chain(named.into_iter().flatten()).collect();
+        let fileservers = fileservers::by_ids(db, &ids).await?.into_iter().map(|one| (one.id, one)).collect();
         let Some(fence) = pushes::closed_epoch(db, id).await? else { return Ok(None) };
         Ok(Some(Self { repository, replicas, fileservers, fence }))
     }

@@ -107,7 +107,7 @@ impl Worker {
         let Some(repository) = attempt.plan.repository_id else {
             return Outcome::Stale("the plan names no repository".into());
         };
-        let facts = match Facts::read(&self.database, repository).await {
+        let facts = match Facts::read(&self.database, repository, attempt).await {
             Ok(Some(facts)) => facts,
             Ok(None) => return Outcome::Stale("there is no such repository any more".into()),
             Err(error) => return error.into(),

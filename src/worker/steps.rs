@@ -67,6 +67,11 @@ impl Task<'_> {
         &self.worker.agents
     }
 
+    /// What is true now; none: there is no such repository any more.
+    async fn facts(&self) -> crate::database::Result<Option<Facts>> {
+        Facts::read(&self.worker.database, self.repository, self.attempt).await
+    }
+
     fn repository(&self) -> RepositoryId {
         self.repository
     }
@@ -136,7 +141,7 @@ impl Task<'_> {
                 return Ok(facts);
             }
             self.pause(round).await;
-            let now = Facts::read(&self.worker.database, self.repository()).await?;
+            let now = self.facts().await?;
             facts = now.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
             // The source may have missed that push: then it is none any more, and not to blame.
             facts.ends(&self.attempt.plan)?;

@@ -24,7 +24,7 @@ type Answer = (FileserverId, Result<ChecksumAnswer, CallError>);
 /// Whether the destination came out equal to what is definitive, and that could be written.
 pub(super) async fn compare_all(task: &Task<'_>, brought: &CopyAnswer) -> Result<bool, Outcome> {
     for round in 1..=task.worker.settings.rounds {
-        let facts = Facts::read(&task.worker.database, task.repository()).await?;
+        let facts = task.facts().await?;
         let Some(facts) = facts.filter(|facts| facts.repository.removed_at.is_none()) else {
             return Err(Outcome::Stale("the repository was removed".into()));
         };

@@ -26,8 +26,7 @@ pub(in crate::worker) async fn purge(worker: &Worker, attempt: &Attempt, watch: 
     let (Some(repository), Some(here)) = (plan.repository_id, plan.destination_id) else {
         return Err(Outcome::Stale("the plan names no copy".into()));
     };
-    let all = fileservers::all(&worker.database).await?;
-    let to = reachable(all.iter().find(|one| one.id == here), here)?;
+    let to = reachable(fileservers::by_ids(&worker.database, &[here]).await?.first(), here)?;
     let ends = Ends { here, destination: to.clone(), source: None };
     let task = Task { worker, repository, attempt, ends: &ends, watch };
     let (vouching, name) = asked(&task).await?;
@@ -63,7 +62,7 @@ pub(in crate::worker) async fn purge(worker: &Worker, attempt: &Attempt, watch: 
 /// The copies of its repository that make it spare, asked now; and of a copy that no row knows the name beside it.
 async fn asked(task: &Task<'_>) -> Result<(Vec<FileserverId>, Option<String>), Outcome> {
     let is_quarantined = task.attempt.plan.path.is_some();
-    let vouching = match Facts::read(&task.worker.database, task.repository()).await? {
+    let vouching = match task.facts().await? {
         Some(facts) if facts.repository.removed_at.is_some() => return Ok((Vec::new(), None)),
         Some(facts) if is_quarantined => vouching_among(task, &facts, readable(&facts)).await?,
         Some(facts) => vouching(task, &facts, task.here()).await?,

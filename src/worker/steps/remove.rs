@@ -53,7 +53,8 @@ async fn begin(task: &Task<'_>, mut facts: Facts) -> Result<Facts, Outcome> {
             }
             Begun::Moved => task.pause(round).await,
         }
-        facts = Facts::read(&task.worker.database, task.repository())
+        facts = task
+            .facts()
             .await?
             .ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
         facts.ends(&task.attempt.plan)?;

@@ -39,7 +39,7 @@ async fn keep(task: &Task<'_>, facts: &Facts) -> Done {
             Recorded::Moved => {}
         }
         // A push is open, which ends, or it is no such copy any more.
-        let now = Facts::read(db, id).await?;
+        let now = task.facts().await?;
         let now = now.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
         now.ends(&task.attempt.plan)?;
         task.pause(round).await;
@@ -115,7 +115,7 @@ pub(super) async fn publish(
 ) -> Result<bool, Outcome> {
     let here = task.here();
     for round in 1..=task.worker.settings.rounds {
-        let facts = Facts::read(&task.worker.database, task.repository()).await?;
+        let facts = task.facts().await?;
         let Some(facts) = facts.filter(|facts| facts.repository.removed_at.is_none()) else {
             return Err(Outcome::Stale("the repository was removed".into()));
         };

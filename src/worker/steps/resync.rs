@@ -75,9 +75,8 @@ async fn verify_source(task: &Task<'_>, facts: &Facts) -> Result<Facts, Outcome>
     if let Some(problem) = seen.problem {
         return Err(Outcome::BadSource { message: format!("the source {}: {problem}", source.name), blame });
     }
-    let now = Facts::read(&task.worker.database, task.repository())
-        .await?
-        .ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
+    let now =
+        task.facts().await?.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
     now.ends(&task.attempt.plan)?;
     if seen.checksum.is_none() || seen.checksum != now.repository.checksum {
         return task.vouch_for_source(&now).await;

@@ -36,7 +36,8 @@ pub(super) async fn settle(task: &Task<'_>, mut facts: Facts, mut seen: VerifyAn
             Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
             Recorded::Moved => task.pause(round).await,
         }
-        facts = Facts::read(&task.worker.database, task.repository())
+        facts = task
+            .facts()
             .await?
             .ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
         // The copy may have become another one meanwhile.

@@ -19,6 +19,8 @@ on_each_engine! {
 async fn a_push_that_ends_amid_the_questions_is_no_lost_history(scratch) {
     let fleet = fleet(scratch, 3, 3).await;
     // What copies have committed: SQL hears of it afterwards, and the push is open until then.
+    fleet.admit(Step::Verify, None, 1).await;
+    let attempt = crate::database::attempts::live(fleet.db()).await.unwrap().remove(0);
     let committed = AtomicI64::new(1);
     let pushing = async {
         for version in 2..=MANY {
@@ -33,7 +35,7 @@ async fn a_push_that_ends_amid_the_questions_is_no_lost_history(scratch) {
     };
     let asking = async {
         while committed.load(Ordering::SeqCst) < MANY {
-            let facts = Facts::read(fleet.db(), RepositoryId(1)).await.unwrap().unwrap();
+            let facts = Facts::read(fleet.db(), RepositoryId(1), &attempt).await.unwrap().unwrap();
             let version = facts.repository.version;
             if committed.load(Ordering::SeqCst) > version {
                 assert!(facts.moved(fleet.db()).await.unwrap(), "version {version} is not the last one");
