@@ -194,8 +194,9 @@ async fn anything_queued(db: &Database, steps: &Words) -> Result<bool> {
     let text = db.engine().text(
         "/* attempts::anything_queued, sqlite */ SELECT EXISTS (SELECT 1 FROM attempts \
           WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)))",
-        "/* attempts::anything_queued, postgres */ SELECT EXISTS (SELECT 1 FROM attempts \
-          WHERE state = 'queued' AND step = ANY($1))",
+        // The first one, by the index: asked for any, a planner that believes in many reads past all that have ended.
+        "/* attempts::anything_queued, postgres */ SELECT (SELECT id FROM attempts \
+          WHERE state = 'queued' AND step = ANY($1) ORDER BY priority DESC, id LIMIT 1) IS NOT NULL",
     );
     on!(db, p => sqlx::query_scalar(text).bind(steps).fetch_one(p).await).doing("looking for queued attempts")
 }
@@ -286,12 +287,13 @@ async fn take(tx: &mut Tx, chosen: &Ids, worker: &str, lease: Millis) -> Result<
                             WHERE t.repository_id = attempts.repository_id))) \
          RETURNING id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker, \
                    lease_until, queued_at, started_at, progress",
+        // By the ids: the index of what is queued also has all that was since the last vacuum.
         "/* attempts::claim, postgres */ UPDATE attempts SET state = 'running', worker = $2, \
            epoch = COALESCE((SELECT p.repair_epoch FROM repositories p WHERE p.id = attempts.repository_id), \
                             (SELECT t.repair_epoch FROM tombstones t WHERE t.repository_id = attempts.repository_id), \
                             epoch + 1), \
            lease_until = (SELECT now FROM clock) + $3, started_at = (SELECT now FROM clock), progress = NULL \
-          WHERE id = ANY($1) AND state = 'queued' \
+          WHERE id = ANY($1) AND state || '' = 'queued' \
             AND (repository_id IS NULL \
                  OR EXISTS (SELECT 1 FROM repositories p WHERE p.id = attempts.repository_id \
                             AND (p.removed_at IS NULL OR attempts.step = 'purge')) \

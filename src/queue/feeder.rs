@@ -20,9 +20,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// As many attempts are claimed by one statement: larger batches are no faster, and a
-/// worker that starts would leave nothing to the others.
-const BATCH: usize = 16;
+/// As many attempts are claimed at once, where so many places are free: a claim is six round trips and a commit, however
+/// few it brings.
+const BATCH: usize = 64;
 
 /// The longest wait after claims that failed one after the other: a database that is back is worked with soon.
 const LONGEST_WAIT: Duration = Duration::from_secs(4);
@@ -203,6 +203,8 @@ impl Feeder {
     async fn take_permits(&self) -> Vec<OwnedSemaphorePermit> {
         let mut permits = Vec::with_capacity(BATCH);
         permits.extend(Arc::clone(&self.permits).acquire_owned().await);
+        // Attempts whose endings were written together give up their places one after the other.
+        tokio::task::yield_now().await;
         while permits.len() < BATCH {
             let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { break };
             permits.push(permit);

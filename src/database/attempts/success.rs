@@ -48,7 +48,7 @@ async fn keep(server: &Server, many: &[Success]) -> Result<BTreeSet<i64>> {
             "/* attempts::succeed, postgres */ WITH at AS MATERIALIZED (SELECT now FROM clock), \
              given AS MATERIALIZED (SELECT * FROM unnest($1::BIGINT[], $2::BIGINT[], $3::BIGINT[], $4::TEXT[]) \
                                                 AS g (id, epoch, bytes, message)), \
-             ended AS (DELETE FROM attempts a WHERE a.id = ANY($1) AND a.state = 'running' \
+             ended AS (DELETE FROM attempts a WHERE a.id = ANY($1) AND a.state || '' = 'running' \
                                                 AND a.epoch = (SELECT g.epoch FROM given g WHERE g.id = a.id) RETURNING *), \
              moved AS (UPDATE findings f SET state = $5, deferral = $6, next_at = at.now, repaired_at = at.now FROM at \
                         WHERE f.id = ANY (ARRAY(SELECT finding_id FROM ended)) AND f.state = 'running'), \
