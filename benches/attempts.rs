@@ -21,7 +21,7 @@ fn main() -> anyhow::Result<()> {
     tokio::runtime::Runtime::new()?.block_on(async {
         if words.iter().any(|word| word == "claims") {
             let scratch = Scratch::postgres(&url).await?;
-            let costs = claims::measure(scratch.database(), 20_000, 10_000_000, 20).await?;
+            let costs = claims::measure(&scratch, 20_000, 10_000_000, 20).await?;
             println!("{}", serde_json::to_string_pretty(&costs)?);
             return Ok(());
         }

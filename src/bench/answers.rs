@@ -35,8 +35,6 @@ use tower::ServiceExt as _;
 
 /// Fileservers of the fleet.
 const FILESERVERS: i64 = 300;
-/// So many findings could start now.
-const DUE: i64 = 1_000;
 
 /// Every page that people look at.
 pub(super) const PAGES: &[&str] = &[
@@ -126,7 +124,7 @@ pub async fn measure(scratch: &Scratch, open: i64, times: u16, program: &Path) -
     // Whoever declares goals closes the findings of all others: those of the crowd come later.
     let declared: Vec<_> = (api.hooks.goals)().iter().map(declared).collect();
     goals::declare(db, &declared).await?;
-    Crowd { fileservers: FILESERVERS, open, due: open.min(DUE) }.fill(db).await?;
+    Crowd { fileservers: FILESERVERS, open, due: open }.fill(db).await?;
     Crowd::few(db).await?;
     sample::settled(db).await?;
     let first = report::backlog::ids(db, &BacklogFilter::default(), 0, 1).await?;

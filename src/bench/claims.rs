@@ -1,7 +1,11 @@
 //! What a claim costs a worker, with few open findings and with very many, and with very many ended attempts.
+//!
+//! Three databases of the same sample, in turns: so whatever else happens on the machine is in all of them, and each has
+//! as many dead rows of the turns before.
 
 use super::{median, ms};
 use crate::database::sample::{self, Sample};
+use crate::database::scratch::Scratch;
 use crate::database::{Database, attempts, findings};
 use crate::model::attempt::{AttemptEvent, Ending, Plan, Step};
 use crate::model::finding::Finding;
@@ -28,35 +32,47 @@ pub struct Cost {
     pub end_ms: f64,
 }
 
-/// Claims in turns of ten: with a thousand open findings, with `open` of them, and with `ended` attempts in the history
-/// as well.
+/// One of the three, and what was measured of it.
+struct Side<'a> {
+    db: &'a Database,
+    open: i64,
+    ended: i64,
+    claims: Vec<Duration>,
+    ends: Vec<Duration>,
+}
+
+/// Claims in turns of ten: with a thousand open findings, with `open` of them, and with a thousand and `ended` attempts
+/// in the history.
 ///
 /// # Errors
 /// When the database holds a fleet, or the engine fails.
-pub async fn measure(db: &Database, open: i64, ended: i64, times: u16) -> anyhow::Result<Vec<Cost>> {
-    let open = open.max(FEW);
+pub async fn measure(few: &Scratch, open: i64, ended: i64, times: u16) -> anyhow::Result<Vec<Cost>> {
+    let (open, many, old) = (open.max(FEW), few.like().await?, few.like().await?);
     let fleet = Sample { repositories: open, fileservers: 300, racks: 30, wanted: 1, stale: 0, seed: 1 };
-    fleet.make(db, |_| {}).await?;
-    sample::ready(db, 0, FEW).await?;
-    let few = turns(db, FEW, 0, times).await?;
-    sample::ready(db, FEW, open).await?;
-    let many = turns(db, open, 0, times).await?;
-    sample::ended(db, ended, open).await?;
-    Ok(vec![few, many, turns(db, open, ended, times).await?])
-}
-
-async fn turns(db: &Database, open: i64, ended: i64, times: u16) -> anyhow::Result<Cost> {
-    let (mut claims, mut ends) = (Vec::new(), Vec::new());
-    for _ in 0..times.max(1) {
-        let lanes = findings::ready_lanes(db).await?;
-        let mut ready = findings::heads(db, &lanes, 8, 1).await?;
-        ready.truncate(TURN);
-        let admitted: Vec<_> = ready.into_iter().map(planned).collect();
-        attempts::admit(db, &admitted).await?;
-        turn(db, &mut claims, &mut ends).await?;
-        sample::again(db).await?;
+    let mut sides = Vec::new();
+    for (scratch, open, ended) in [(few, FEW, 0), (&many, open, 0), (&old, FEW, ended)] {
+        let db = scratch.database();
+        fleet.make(db, |_| {}).await?;
+        sample::ready(db, 0, open).await?;
+        sample::ended(db, ended, fleet.repositories).await?;
+        sides.push(Side { db, open, ended, claims: Vec::new(), ends: Vec::new() });
     }
-    Ok(Cost { open, ended, claim_ms: ms(median(claims)), end_ms: ms(median(ends)) })
+    for _ in 0..times.max(1) {
+        for Side { db, claims, ends, .. } in &mut sides {
+            let ready = findings::heads(db, &findings::ready_lanes(db).await?, 8, 1).await?;
+            let admitted: Vec<_> = ready.into_iter().take(TURN).map(planned).collect();
+            attempts::admit(db, &admitted).await?;
+            turn(db, claims, ends).await?;
+            sample::again(db).await?;
+        }
+    }
+    let cost = |Side { open, ended, claims, ends, .. }| Cost {
+        open,
+        ended,
+        claim_ms: ms(median(claims)),
+        end_ms: ms(median(ends)),
+    };
+    Ok(sides.into_iter().map(cost).collect())
 }
 
 async fn turn(db: &Database, claims: &mut Vec<Duration>, ends: &mut Vec<Duration>) -> anyhow::Result<()> {

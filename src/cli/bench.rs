@@ -57,7 +57,7 @@ pub async fn run(global: &Global, ask: BenchCommand) -> anyhow::Result<Exit> {
         }
         BenchVerb::Claims { open, ended, turns, database } => {
             let scratch = beside(global, &database).await?;
-            let costs = claims::measure(scratch.database(), open, ended, turns).await?;
+            let costs = claims::measure(&scratch, open, ended, turns).await?;
             output::answer(global.output, &json!({ "claims": costs }), || of_claims(&costs))?;
         }
         BenchVerb::Answers { open, rounds, database } => {

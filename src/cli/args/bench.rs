@@ -82,12 +82,12 @@ pub enum BenchVerb {
         #[command(flatten)]
         database: Named,
     },
-    /// What a worker's claim costs with few and very many open findings and ended attempts, in a database of its own.
+    /// What a worker's claim costs with few and very many open findings and ended attempts, in databases of their own.
     Claims {
-        /// Open findings in the end; a thousand to begin with.
+        /// Open findings that are held against a thousand.
         #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(i64).range(1_000..=10_000_000), value_name = "N")]
         open: i64,
-        /// Ended attempts in the end; none to begin with.
+        /// Ended attempts that are held against none.
         #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(i64).range(1..=100_000_000), value_name = "N")]
         ended: i64,
         /// Turns of ten claims, with each.
