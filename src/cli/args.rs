@@ -23,8 +23,8 @@ pub use verbs::{
 
 pub use tokens::{Audit, TokenCommand, TokenVerb};
 pub use work::{
-    AttemptVerb, Attempts, Backlog, BacklogVerb, Choice, Filter, LimitVerb, LimitsCommand, RepairCommand,
-    RepairVerb, Watch,
+    AttemptVerb, Attempts, Backlog, BacklogVerb, Choice, Filter, Glance, LimitVerb, LimitsCommand,
+    RepairCommand, RepairVerb, Watch,
 };
 
 use crate::config::value;
@@ -144,7 +144,7 @@ pub enum Command {
     /// Why a repository, replica or fileserver is as it is: goals, repairs, their story.
     Why(Why),
     /// The fleet at a glance. Exit code 3: findings are open; 7: a goal is unknown.
-    Status(Watch),
+    Status(Glance),
     /// Health codes: muting what is known of for a while; `trued status` shows those that are raised.
     Health(HealthCommand),
     /// The configuration.

@@ -1,6 +1,6 @@
-//! `trued status`: the fleet at a glance, in 80 columns.
+//! `trued status`: the fleet at a glance, in 80 columns and 24 lines.
 
-use super::args::{Global, Watch};
+use super::args::{Glance, Global};
 use super::client::Client;
 use super::copied::command;
 use super::failure::Exit;
@@ -12,14 +12,18 @@ use crate::http::shapes::{
     Ahead, BrakeRow, ForecastRow, GoalRow, HealthCode, MutedCode, PressureRow, Status, stands_out,
 };
 use crate::model::Millis;
-use crate::model::fleet::Health;
 use crate::model::goal::GoalState;
 use std::fmt::Write as _;
 
 mod fleet;
+mod glance;
+
+use glance::List;
 
 /// Columns of the smallest terminal.
 const WIDTH: usize = 80;
+/// Its lines, but one for the prompt.
+const HEIGHT: usize = 23;
 
 /// Codes of what trued runs on, of what is set for it, and of pushes: no other line tells of them.
 const TOLD: [&str; 5] = ["SQL_AWAY", "REDIS_AWAY", "REPAIR_INVALID", "SETTING_UNFIT", "PUSHES_FAILING"];
@@ -28,15 +32,16 @@ const TOLD: [&str; 5] = ["SQL_AWAY", "REDIS_AWAY", "REPAIR_INVALID", "SETTING_UN
 ///
 /// # Errors
 /// When nobody answers.
-pub async fn run(global: &Global, ask: &Watch) -> anyhow::Result<Exit> {
+pub async fn run(global: &Global, ask: &Glance) -> anyhow::Result<Exit> {
     let client = Client::new(global)?;
     let look = async || client.get::<Status>(&["status"], &[]).await;
     let whole = |words: &str| command(global, words);
-    if ask.watch {
-        return watch(global, ask, look, |status| render(status, clock::now(), &whole)).await;
+    let text = |status: &Status| render(status, clock::now(), ask.all, &whole);
+    if ask.watch.watch {
+        return watch(global, &ask.watch, look, |status| text(status).trim_end().to_owned()).await;
     }
     let status = look().await?;
-    output::answer(global.output, &status, || render(&status, clock::now(), &whole))?;
+    output::answer(global.output, &status, || text(&status))?;
     Ok(exit(&status))
 }
 
@@ -65,77 +70,84 @@ fn nothing_known(status: &Status) -> bool {
 }
 
 /// `whole` makes a command of its words, so that it works where it is copied to.
-fn render(status: &Status, now: Millis, whole: &dyn Fn(&str) -> String) -> String {
-    let mut text = String::new();
+fn render(status: &Status, now: Millis, all: bool, whole: &dyn Fn(&str) -> String) -> String {
     let lines = [Some(health(status, now)), Some(goals(status)), Some(backlog(status)), ahead(status)];
-    for line in lines.into_iter().flatten().chain([fleet::fileservers(status)]) {
-        let _ = writeln!(text, "{}", cut(line.trim_end(), WIDTH));
-    }
-    for line in fleet::parts(status, now) {
-        let _ = writeln!(text, "{line}");
-    }
-    let shown = |goal: &&GoalRow| goal.state != GoalState::Met || goal.error.is_some() || stands_out(goal);
-    for goal in status.goals.iter().filter(shown) {
-        // What was foretold before a pause does not come true during it.
-        let forecast = status.forecasts.iter().find(|one| one.goal == goal.name && !goal.is_paused());
-        let told = forecast.map(foretold).unwrap_or_default();
-        let _ = writeln!(text, "{}", wrapped(&format!("{}{told}", trouble(goal)), WIDTH, "    "));
-        if let Some(error) = &goal.file_error {
-            // Whole: the place and the code are what it is for.
-            let what = if goal.no_version {
-                "its file does not check, and no version of it runs"
-            } else {
-                "its file is not what runs"
-            };
-            let line = format!("    {what}: {error}");
-            let _ = writeln!(text, "{}", wrapped(&line, WIDTH, "      "));
-        }
-        if let Some(pause) = &goal.paused {
-            let until = pause.until.map_or(String::new(), |until| format!(" for {}", age(until - now)));
-            let what = if pause.holds_nothing { "no repair, so nothing is held; paused" } else { "PAUSED" };
-            let line = format!("    {what}{until} by {}: {}", pause.by, pause.reason);
-            let _ = writeln!(text, "{}", cut(&line, WIDTH));
-        }
-    }
-    text += &tips(status, whole);
-    for server in status.fileservers.iter().filter(|server| server.health != Health::Online) {
-        let counts = if server.counts { "still counts" } else { "does not count" };
-        let copies = counted(server.replicas.unsigned_abs(), "copy");
-        let line = format!("  {} is {}, {copies}, {counts}", server.name, server.health);
-        let _ = writeln!(text, "{}", cut(&line, WIDTH));
-    }
-    for line in status.drains.iter().filter_map(fleet::emptied) {
-        let _ = writeln!(text, "{}", cut(&line, WIDTH));
-    }
-    for one in status.health.details.iter().filter(|one| TOLD.contains(&one.code.as_str())) {
-        let line = format!("  {}: {}", one.code, one.sentence);
-        let _ = writeln!(text, "{}", wrapped(&line, WIDTH, "    "));
-        text += &remedy(one);
-    }
-    if let Some(pressure) = &status.pressure {
-        let _ = writeln!(text, "{}", cut(&slowed(pressure), WIDTH));
-    }
-    for brake in &status.brakes {
-        let _ = writeln!(text, "{}", cut(&held(brake), WIDTH));
-    }
-    text.extend(status.health.details.iter().filter(|one| one.code == "GOAL_BRAKED").map(remedy));
-    for mute in &status.health.muted {
-        let _ = writeln!(text, "{}", cut(&muted(mute, now), WIDTH));
-    }
-    for note in &status.notes {
-        let _ = writeln!(text, "NOTE        {note}");
-    }
-    if status.backlog.stuck > 0 {
-        let need = if status.backlog.stuck == 1 { "needs" } else { "need" };
-        let line =
-            format!("STUCK       {} {need} a person → trued backlog --state stuck", status.backlog.stuck);
-        let _ = writeln!(text, "{}", cut(&line, WIDTH));
+    let lines = lines.into_iter().flatten().chain([fleet::fileservers(status)]);
+    let mut text: String = lines.map(|one| line(&one)).collect();
+    text.extend(fleet::parts(status, now).into_iter().map(|lines| lines + "\n"));
+    let mut lists = details(status, now, whole);
+    let gone = if all { 0 } else { glance::fit(&mut lists, HEIGHT.saturating_sub(text.lines().count())) };
+    text.extend(lists.concat());
+    if gone > 0 {
+        let _ = writeln!(text, "  → {} # {gone} more", whole("status --all"));
     }
     text
 }
 
+/// One line, cut where it is longer.
+fn line(text: &str) -> String {
+    cut(text.trim_end(), WIDTH) + "\n"
+}
+
+/// All that stands below the first lines.
+fn details(status: &Status, now: Millis, whole: &dyn Fn(&str) -> String) -> Vec<List> {
+    let shown = |goal: &&GoalRow| goal.state != GoalState::Met || goal.error.is_some() || stands_out(goal);
+    let mut goals: Vec<_> = status.goals.iter().filter(shown).collect();
+    goals.sort_by_key(|goal| (goal.file_error.is_none(), goal.error.is_none(), goal.state == GoalState::Met));
+    let mut brakes: Vec<_> = status.brakes.iter().collect();
+    brakes.sort_by_key(|brake| !brake.holds);
+    let brakes = status.pressure.iter().map(slowed).chain(brakes.into_iter().map(held));
+    let codes = |these: &'static [&str]| {
+        status.health.details.iter().filter(|one| these.contains(&one.code.as_str()))
+    };
+    let told = |one: &HealthCode| {
+        wrapped(&format!("  {}: {}", one.code, one.sentence), WIDTH, "    ") + "\n" + &remedy(one)
+    };
+    let note = |note: &String| format!("NOTE{}\n", wrapped(&format!("        {note}"), WIDTH - 4, "    "));
+    vec![
+        goals.into_iter().map(|one| goal(status, one, now)).collect(),
+        tips(status, whole),
+        status.fileservers.iter().filter_map(fleet::away).map(|one| line(&one)).collect(),
+        status.drains.iter().filter_map(fleet::emptied).map(|one| line(&one)).collect(),
+        codes(&TOLD).map(told).collect(),
+        brakes.map(|one| line(&one)).collect(),
+        codes(&["GOAL_BRAKED"]).map(remedy).collect(),
+        status.health.muted.iter().map(|mute| line(&muted(mute, now))).collect(),
+        status.notes.iter().map(note).collect(),
+        stuck(status.backlog.stuck).into_iter().collect(),
+    ]
+}
+
+/// A goal that is not simply met: its state, its file, its pause.
+fn goal(status: &Status, goal: &GoalRow, now: Millis) -> String {
+    // What was foretold before a pause does not come true during it.
+    let forecast = status.forecasts.iter().find(|one| one.goal == goal.name && !goal.is_paused());
+    let told = forecast.map(foretold).unwrap_or_default();
+    let mut text = wrapped(&format!("{}{told}", trouble(goal)), WIDTH, "    ") + "\n";
+    if let Some(error) = &goal.file_error {
+        // Whole: the place and the code are what it is for.
+        let what = if goal.no_version {
+            "its file does not check, and no version of it runs"
+        } else {
+            "its file is not what runs"
+        };
+        let _ = writeln!(text, "{}", wrapped(&format!("    {what}: {error}"), WIDTH, "      "));
+    }
+    if let Some(pause) = &goal.paused {
+        let until = pause.until.map_or(String::new(), |until| format!(" for {}", age(until - now)));
+        let what = if pause.holds_nothing { "no repair, so nothing is held; paused" } else { "PAUSED" };
+        text += &line(&format!("    {what}{until} by {}: {}", pause.by, pause.reason));
+    }
+    text
+}
+
+fn stuck(many: i64) -> Option<String> {
+    let need = if many == 1 { "needs" } else { "need" };
+    (many > 0).then(|| line(&format!("STUCK       {many} {need} a person → trued backlog --state stuck")))
+}
+
 /// Which command tells more, where there is more: of the first goal that has it, so that it can be copied.
-fn tips(status: &Status, whole: &dyn Fn(&str) -> String) -> String {
+fn tips(status: &Status, whole: &dyn Fn(&str) -> String) -> List {
     let first = |is_meant: fn(&Status, &GoalRow) -> bool| {
         status.goals.iter().find(|goal| is_meant(status, goal)).map(|goal| goal.name.as_str())
     };

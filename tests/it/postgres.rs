@@ -122,7 +122,7 @@ fn refuses_pushes(router: &str, source: &Path) {
 
 fn says_that_pushes_are_at_risk(fleet: &Fleet) {
     until("status says that a failover may lose pushes", secs(30), || {
-        let said = fleet.done_or_open(&["status"]);
+        let said = fleet.done_or_open(&["status"]).split_whitespace().collect::<Vec<_>>().join(" ");
         let good = said.contains("CAN BE LOST") && said.contains("synchronous_standby_names is empty");
         if good { Ok(()) } else { Err(said) }
     });

@@ -109,6 +109,17 @@ pub struct Watch {
     pub every: String,
 }
 
+/// Flags of `trued status`.
+#[derive(Debug, Clone, Args)]
+pub struct Glance {
+    /// Leave nothing out, though it takes more than 24 lines.
+    #[arg(long)]
+    pub all: bool,
+    /// Whether it is shown again and again.
+    #[command(flatten)]
+    pub watch: Watch,
+}
+
 /// What to do with attempts.
 #[derive(Debug, Subcommand)]
 pub enum AttemptVerb {

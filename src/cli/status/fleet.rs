@@ -2,7 +2,7 @@
 
 use super::super::output::{age, band, counted, cut, wrapped};
 use super::WIDTH;
-use crate::http::shapes::{DrainShown, PartRow, Status};
+use crate::http::shapes::{DrainShown, FileserverRow, PartRow, Status};
 use crate::model::Millis;
 use crate::model::amount::listed;
 use crate::model::fleet::Health;
@@ -26,6 +26,14 @@ pub(super) fn fileservers(status: &Status) -> String {
         let _ = write!(line, "   {what} {} ({}", drain.name, drained(drain));
     }
     line
+}
+
+/// One that does not answer; none: it does.
+pub(super) fn away(server: &FileserverRow) -> Option<String> {
+    let counts = if server.counts { "still counts" } else { "does not count" };
+    let copies = counted(server.replicas.unsigned_abs(), "copy");
+    (server.health != Health::Online)
+        .then(|| format!("  {} is {}, {copies}, {counts}", server.name, server.health))
 }
 
 /// Which controller answers, how many parts there are, and who is silent. Nothing where there is one of each, as on one

@@ -2,11 +2,11 @@
 
 use super::*;
 use crate::http::shapes::{Backlog, FileserverRow, HealthReport, PartRow, PausedGoal};
-use crate::model::fleet::Intent;
+use crate::model::fleet::{Health, Intent};
 use crate::model::grant::Role;
 
 fn render(status: &Status, now: Millis) -> String {
-    super::render(status, now, &|words| format!("trued {words}"))
+    super::render(status, now, false, &|words| format!("trued {words}"))
 }
 
 fn status() -> Status {
@@ -57,7 +57,7 @@ fn status() -> Status {
 
 #[test]
 fn the_commands_to_copy_are_for_the_fleet_that_was_asked() {
-    let text = super::render(&status(), 39_000, &|words| format!("trued --data /srv/x {words}"));
+    let text = super::render(&status(), 39_000, false, &|words| format!("trued --data /srv/x {words}"));
     for words in ["goal run replicas-match #", "backlog #", "goal show replicas-suffice #"] {
         assert!(text.contains(&format!(" trued --data /srv/x {words}")), "{text}");
     }
@@ -72,8 +72,8 @@ fn the_glance_fits_eighty_columns() {
     GOALS       1 met   1 unmet   1 UNKNOWN
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
     FILESERVERS 1 online   1 offline
-      replicas-match is unmet, at least 3 findings
       replicas-suffice is unknown: timeout 30s
+      replicas-match is unmet, at least 3 findings
       → trued goal run replicas-match # its findings
       → trued backlog # those to repair
       → trued health mute GOAL_UNMET:replicas-match --for 2h --reason TEXT
@@ -81,6 +81,27 @@ fn the_glance_fits_eighty_columns() {
       → trued goal show replicas-suffice # its error, whole
       fs-2 is offline, 1,200 copies, does not count
     ");
+}
+
+#[test]
+fn the_glance_fits_a_screen_however_much_is_wrong_and_has_some_of_each_kind() {
+    let mut bad = status();
+    let (goal, away) = (bad.goals[1].clone(), bad.fileservers[1].clone());
+    bad.goals.extend((0..20).map(|n| GoalRow { name: format!("goal-{n}"), ..goal.clone() }));
+    bad.goals.push(GoalRow { file_error: Some("z.sql:7:12: no".into()), ..goal });
+    bad.fileservers.extend((3..=40).map(|n| FileserverRow { name: format!("fs-{n}"), ..away.clone() }));
+    bad.notes.push("a long note ".repeat(12));
+    bad.backlog.stuck = 2;
+    let text = render(&bad, 0);
+    assert!(
+        text.lines().count() <= HEIGHT && text.lines().all(|line| line.chars().count() <= WIDTH),
+        "{text}"
+    );
+    for told in ["HEALTH", "z.sql:7:12", "fs-2 is offline", "NOTE", "STUCK", "→ trued status --all # "] {
+        assert!(text.contains(told), "{told}: {text}");
+    }
+    let all = super::render(&bad, 0, true, &str::to_owned);
+    assert!(all.contains("fs-40 is") && all.contains("goal-19 is") && !all.contains("--all"), "{all}");
 }
 
 #[test]
@@ -102,11 +123,12 @@ fn a_backlog_that_goes_says_how_fast_until_when_and_which_limit_binds() {
     let mut one = Status { forecasts: vec![told.clone()], ..status() };
     let text = render(&one, 39_000);
     assert!(text.lines().all(|line| line.chars().count() <= WIDTH) && text.lines().count() <= 24, "{text}");
-    let lines: Vec<_> = text.lines().skip(2).take(5).collect();
+    let lines: Vec<_> = text.lines().skip(2).take(6).collect();
     insta::assert_snapshot!(lines.join("\n"), @r"
     BACKLOG     3   oldest 1m10s   2 running   1 waiting
                 done 41/min   empty in ~1h23m (1h06m to 1h50m)
     FILESERVERS 1 online   1 offline
+      replicas-suffice is unknown: timeout 30s
       replicas-match is unmet, at least 3 findings, met in ~1h23m; per_fileserver on
         fs-07 binds
     ");
