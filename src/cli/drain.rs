@@ -163,8 +163,9 @@ fn line(one: &DrainRow, now: Millis) -> String {
     let ahead = one.seconds_left.map_or_else(String::new, |likely| {
         format!(", {}", band(likely, one.least_seconds_left, one.most_seconds_left))
     });
+    let binds = one.binds.as_ref().map_or_else(String::new, |limit| format!("; {limit} binds"));
     format!(
-        "{}  {} %  {} of {} copies left ({}), {}/min{ahead}",
+        "{}  {} %  {} of {} copies left ({}), {}/min{ahead}{binds}",
         one.name,
         gone * 100 / one.replicas.max(1),
         number(one.left),
@@ -306,6 +307,7 @@ mod tests {
             seconds_left: Some(153),
             least_seconds_left: Some(96),
             most_seconds_left: Some(383),
+            binds: None,
             bytes: 3 << 30,
             processes: 0,
             lost: false,
@@ -338,6 +340,8 @@ mod tests {
             line(&DrainRow { left: 308, seconds_left: None, ..drain() }, minute),
             "fs-07  0 %  308 of 308 copies left (3.0 GiB), 0/min"
         );
+        let bound = line(&DrainRow { binds: Some("per_rack on a".into()), ..drain() }, minute);
+        assert!(bound.ends_with("6m23s); per_rack on a binds"), "{bound}");
     }
 
     #[test]

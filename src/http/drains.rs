@@ -1,6 +1,7 @@
 //! Emptying fileservers: proven first, watched with what is in the way; and those that are lost or came back empty.
 
 use super::fileservers::{find, noting, record};
+use super::forecasts;
 use super::problem::{Answer, LONGEST_REASON, Problem};
 use super::shapes::{Blocker, Changed, Confirmed, DrainList, DrainRow, Evacuate};
 use super::state::Api;
@@ -158,10 +159,10 @@ async fn row(api: &Api, drain: Drain, now: Millis) -> Result<DrainRow, Problem> 
             blockers.extend(retained(api, drain.id, &drain.name).await?);
         }
     }
-    if left > 0 {
-        blockers.extend(repairs(api, drain.id).await?);
-    }
+    let (repairs, binds) = if left > 0 { repairs(api, drain.id).await? } else { (Vec::new(), None) };
+    blockers.extend(repairs);
     Ok(DrainRow {
+        binds,
         done: drain.is_done(left),
         name: drain.name,
         since: drain.since,
@@ -187,7 +188,7 @@ async fn in_the_way(
 ) -> Result<Vec<Blocker>, Problem> {
     let mut all: Vec<Blocker> = silent(name, health == Health::Online).into_iter().collect();
     all.extend(retained(api, id, name).await?);
-    all.extend(repairs(api, id).await?);
+    all.extend(repairs(api, id).await?.0);
     Ok(all)
 }
 
@@ -196,10 +197,11 @@ fn silent(name: &str, online: bool) -> Option<Blocker> {
     (!online).then(|| Blocker { subject: name.to_owned(), why: why.to_owned() })
 }
 
-/// Repairs that cannot start, or that fail.
-async fn repairs(api: &Api, id: FileserverId) -> Result<Vec<Blocker>, Problem> {
+/// Repairs that cannot start, or that fail; and the limit that most of the others wait for.
+async fn repairs(api: &Api, id: FileserverId) -> Result<(Vec<Blocker>, Option<String>), Problem> {
     let found = api.sampler.blocking(&api.db, id, LOOKED_AT).await?;
-    Ok(found.into_iter().filter_map(blocker).take(NAMED).collect())
+    let binds = forecasts::binding(found.iter().filter_map(|one| one.deferral.as_ref()));
+    Ok((found.into_iter().filter_map(blocker).take(NAMED).collect(), binds))
 }
 
 /// What waits for no repair: copies that may be asked back. A lost fileserver's are forgotten without that.

@@ -62,6 +62,13 @@ fn row(goal: String, told: Option<Forecast>, binds: Option<String>) -> ForecastR
     }
 }
 
+/// The limit that most of these deferrals name; none: none names one.
+pub(super) fn binding<'a>(deferrals: impl Iterator<Item = &'a Deferral>) -> Option<String> {
+    let mut named: Vec<_> = deferrals.filter_map(limit).collect();
+    named.sort_unstable();
+    named.chunk_by(String::eq).max_by_key(|same| same.len())?.first().cloned()
+}
+
 /// The limit that a deferral names, as `trued limits` does, and where it binds.
 fn limit(why: &Deferral) -> Option<String> {
     Some(match why {
@@ -111,5 +118,7 @@ mod tests {
         assert_eq!(limit(&at(false)).as_deref(), Some("resync.in_flight"));
         assert_eq!(limit(&at(true)).as_deref(), Some("resync.starts_per_minute"));
         assert_eq!(limit(&Deferral::NoSource), None);
+        let all = [here.clone(), at(true), Deferral::NoSource, here];
+        assert_eq!(binding(all.iter()).as_deref(), Some("per_fileserver on fs-07"));
     }
 }

@@ -57,7 +57,10 @@ pub struct DrainRow {
     /// At the most; none: it may be that it does not end at this rate.
     #[serde(default)]
     pub most_seconds_left: Option<i64>,
-    /// Bytes of those; of more than 10,000 in proportion to what was summed within the last minute.
+    /// The limit that most of its repairs wait for, such as `per_fileserver on fs-07`; none: none does.
+    #[serde(default)]
+    pub binds: Option<String>,
+    /// Bytes of the replicas that it holds; of more than 10,000 in proportion to what was summed within the last minute.
     pub bytes: i64,
     /// Git processes that ran there at its last status.
     pub processes: i64,
