@@ -49,6 +49,15 @@ struct Table {
     frame: Frame,
     summary: String,
     racks: Vec<Rack>,
+    /// The load that fills a bar, in thousandths: the highest, since nobody knows here how much a machine bears.
+    busiest: i64,
+}
+
+impl Table {
+    /// In percent of the busiest.
+    fn load(&self, one: &FileserverShown) -> i64 {
+        percent(one.load, self.busiest)
+    }
 }
 
 /// The fileservers of a rack, by name.
@@ -86,7 +95,14 @@ pub async fn map(State(api): State<Api>, visitor: Visitor, Query(asked): Query<A
 /// When the engine fails.
 pub async fn list(State(api): State<Api>, visitor: Visitor) -> Shown {
     let all = fileservers::all(&api).await?;
-    page(&Table { frame: Frame::new("/fileservers", &visitor), summary: summary(&all), racks: racks(&all) })
+    // In a quiet fleet no bar is full.
+    let busiest = all.iter().map(|one| one.load).fold(1_000, i64::max);
+    page(&Table {
+        busiest,
+        frame: Frame::new("/fileservers", &visitor),
+        summary: summary(&all),
+        racks: racks(&all),
+    })
 }
 
 fn racks(all: &[FileserverShown]) -> Vec<Rack> {
