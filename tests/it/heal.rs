@@ -1,25 +1,9 @@
 //! Damage to a copy is noticed without help and mended from the definitive content.
 
+use crate::support::damage::{DAMAGES, halve_a_pack};
 use crate::support::source::{git, heavy, many_references, references, small};
 use crate::support::up::{Up, are_whole, assert_whole};
 use crate::support::{secs, until};
-use std::path::Path;
-
-/// What is done to one copy.
-type Damage = (&'static str, fn(&Path));
-
-const DAMAGES: [Damage; 7] = [
-    ("removed", |copy| std::fs::remove_dir_all(copy).expect("removed")),
-    ("reference-lost", |copy| drop(git(copy, &["update-ref", "-d", "refs/tags/v3"]))),
-    ("head-elsewhere", |copy| drop(git(copy, &["symbolic-ref", "HEAD", "refs/heads/other"]))),
-    ("stray-reference", |copy| drop(git(copy, &["update-ref", "refs/heads/stray", "refs/heads/main"]))),
-    ("packed-refs-truncated", |copy| halve(&copy.join("packed-refs"))),
-    ("pack-truncated", |copy| halve(&first_pack(copy))),
-    ("stale-lock", |copy| {
-        std::fs::write(copy.join("HEAD.lock"), "").expect("written");
-        drop(git(copy, &["update-ref", "-d", "refs/tags/v4"]));
-    }),
-];
 
 #[test]
 fn every_kind_of_damage_to_a_copy_is_found_and_mended() {
@@ -32,7 +16,7 @@ fn every_kind_of_damage_to_a_copy_is_found_and_mended() {
     for (name, damage) in DAMAGES {
         let copies = up.copies(name);
         assert_whole(&copies, &up.sources().join(name), 3);
-        damage(&copies[1].path);
+        assert!(damage(&copies[1].path), "{name}");
     }
     // What SQL believes is true again only once the damage was seen: the disks are asked, not SQL.
     until("every copy is whole again", secs(120), || {
@@ -97,7 +81,7 @@ fn sources_that_cannot_be_copied_whole_are_refused_with_a_sentence() {
     let url = format!("file://{}", origin.display());
     git(up.directory.path(), &["clone", "-q", "--depth", "2", &url, shallow.to_str().expect("text")]);
     let broken = small(up.directory.path(), "broken", 6);
-    halve(&first_pack(&broken.join(".git")));
+    assert!(halve_a_pack(&broken.join(".git")));
     for (source, word) in [(&shallow, "shallow"), (&broken, "broken")] {
         let output = up.run(&["repo", "import", source.to_str().expect("text")]);
         let said = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -127,22 +111,4 @@ fn what_an_import_of_a_directory_leaves_out_is_named() {
     let names: Vec<_> =
         listed["repositories"].as_array().expect("a list").iter().map(|one| &one["name"]).collect();
     assert_eq!(names, ["other"]);
-}
-
-fn halve(file: &Path) {
-    let bytes = std::fs::metadata(file).expect("a file").len();
-    let mut mode = std::fs::metadata(file).expect("a file").permissions();
-    std::os::unix::fs::PermissionsExt::set_mode(&mut mode, 0o644);
-    std::fs::set_permissions(file, mode).expect("changed");
-    std::fs::OpenOptions::new()
-        .write(true)
-        .open(file)
-        .and_then(|file| file.set_len(bytes / 2))
-        .expect("truncated");
-}
-
-fn first_pack(repository: &Path) -> std::path::PathBuf {
-    let packs = std::fs::read_dir(repository.join("objects/pack")).expect("packs");
-    let is_pack = |path: &std::path::PathBuf| path.extension().is_some_and(|ending| ending == "pack");
-    packs.filter_map(|entry| Some(entry.ok()?.path())).find(is_pack).expect("a pack")
 }

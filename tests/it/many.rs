@@ -2,11 +2,12 @@
 
 use crate::split::PATIENCE;
 use crate::support::chance::Chance;
+use crate::support::damage::DAMAGES;
 use crate::support::engine::{Engine, postgres_server};
 use crate::support::fleet::Fleet;
 use crate::support::history;
-use crate::support::source::{heavy, small, try_references};
-use crate::support::up::{Copy, are_whole, assert_whole};
+use crate::support::source::{heavy, small};
+use crate::support::up::{are_whole, assert_whole};
 use crate::support::{is_long, secs, until};
 use std::path::Path;
 use std::time::Instant;
@@ -68,10 +69,9 @@ fn parts_are_killed_at_random_under_damage_and_everything_converges() {
         // The first controller answers commands: it may have been killed a moment ago.
         let copies = fleet.copies_if_answered(&name);
         // Siblings must be whole on disk, whatever SQL has noticed so far: else nothing good is left.
-        if copies.len() >= 3 && copies.iter().all(|copy| is_whole(copy, &sources.join(&name))) {
-            let which = chance.index(3);
-            damage(&copies[which], chance.index(2));
-            damaged += 1;
+        if copies.len() >= 3 && are_whole(&copies, &sources.join(&name)).is_ok() {
+            let (_, damage) = DAMAGES[chance.index(DAMAGES.len())];
+            damaged += u32::from(damage(&copies[chance.index(3)].path));
         }
         std::thread::sleep(std::time::Duration::from_millis(chance.below(1500)));
         match chance.index(13) {
@@ -156,7 +156,7 @@ fn clocks_that_are_an_hour_off_take_nothing_over_early_and_evaluate_nothing_twic
         for (shift, by) in shifts.iter().zip(jump) {
             std::fs::write(shift, by).expect("written");
         }
-        damage(&fleet.copies(&name)[0], 0);
+        std::fs::remove_dir_all(&fleet.copies(&name)[0].path).expect("removed");
         until(&format!("after a jump to {jump:?} s the copy is mended"), secs(90), || {
             are_whole(&fleet.copies(&name), &sources.join(&name))
         });
@@ -204,15 +204,4 @@ pub fn faketime() -> Option<String> {
     let found = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
     let path = |place: &str| format!("{place}/faketime/libfaketime.so.1");
     found.into_iter().map(path).find(|path| Path::new(path).is_file())
-}
-
-fn is_whole(copy: &Copy, source: &Path) -> bool {
-    copy.state == "live" && copy.in_sync && try_references(&copy.path) == try_references(source)
-}
-
-fn damage(copy: &Copy, kind: usize) {
-    match kind {
-        0 => drop(std::fs::remove_dir_all(&copy.path)),
-        _ => drop(std::fs::write(copy.path.join("HEAD"), "ref: refs/heads/nowhere\n")),
-    }
 }

@@ -1,14 +1,20 @@
 //! Controller, worker and agents as processes of their own, on both engines. `TRUED_TEST_MEBIBYTES` says how large the
-//! repository is whose copy is broken off (60 by default).
+//! repository is whose copy is broken off (24 by default).
 
 use crate::support::chance::Chance;
+use crate::support::damage::DAMAGES;
 use crate::support::engine::{Engine, postgres_server};
 use crate::support::fleet::Fleet;
 use crate::support::history;
-use crate::support::source::{heavy, small, try_references};
+use crate::support::source::{heavy, small};
 use crate::support::up::{Copy, are_whole, assert_whole};
 use crate::support::{promised, secs, until};
+use std::collections::BTreeMap;
 use std::path::Path;
+use trued::fleet::Agents;
+use trued::model::grant::End;
+use trued::model::id::RepositoryId;
+use trued::model::wire::QuarantineRequest;
 
 /// Short leases, so that a test sees them run out; slow copies, so that a kill hits one in the middle.
 const SETTINGS: &str = r#"
@@ -74,10 +80,13 @@ fn a_worker_that_wakes_after_its_lease_is_refused() {
         fleet.done(&["repo", "set-replicas", "heavy", "4"]);
         until("a copy is under way", secs(60), || half_made(&fleet).map_or(Err("none".into()), |_| Ok(())));
         fleet.workers[0].signal("STOP");
+        let begun =
+            fleet.copies("heavy").into_iter().find(|copy| copy.state == "creating").expect("a half copy");
         fleet.start_worker();
         fleet.met(PATIENCE);
         fleet.workers[0].signal("CONT");
         fleet.workers[0].hears("nothing written", secs(30));
+        the_agent_refuses_what_was_lost(&fleet, &begun.fileserver);
         fleet.met(PATIENCE);
         assert_whole(&fleet.copies("heavy"), &source, 4);
     }
@@ -95,40 +104,49 @@ fn the_controller_dies_again_and_again_while_copies_are_damaged() {
     }
     fleet.done(&["repo", "import", sources.to_str().expect("text")]);
     fleet.met(90);
-    let mut chance = Chance::new(0x5eed);
-    for _ in 0..50 {
-        let name = format!("r{}", chance.below(40));
+    let (mut chance, mut done) = (Chance::new(0x5eed), BTreeMap::<_, u32>::new());
+    let (began, first) = (std::time::Instant::now(), chance.below(40));
+    for (turn, (kind, damage)) in (0..50).zip(DAMAGES.iter().cycle()) {
+        let name = format!("r{}", (first + turn) % 40);
         let copies = fleet.copies(&name);
         // Siblings must be whole on disk, whatever SQL has noticed so far: else nothing good is left.
-        if copies.iter().all(|copy| is_whole(copy, &sources.join(&name))) {
-            damage(&copies[chance.index(3)], chance.below(3));
+        if are_whole(&copies, &sources.join(&name)).is_ok() && damage(&copies[chance.index(3)].path) {
+            *done.entry(kind).or_default() += 1;
         }
         std::thread::sleep(std::time::Duration::from_millis(chance.below(1000)));
         fleet.controller.as_mut().expect("running").kill();
         fleet.start_controller();
     }
+    assert_eq!(done.len(), DAMAGES.len(), "{done:?}");
+    let stormed = began.elapsed();
     until("every copy is whole again", secs(180), || {
         (0..40)
             .map(|n| format!("r{n}"))
             .try_for_each(|name| are_whole(&fleet.copies(&name), &sources.join(&name)))
     });
     fleet.met(60);
+    println!("within {stormed:.0?}: {done:?}; all is met after {:.0?}", began.elapsed());
+    history::assert_one_at_a_time(&history::attempts(&engine.url));
     for n in 0..40 {
         let name = format!("r{n}");
         assert_whole(&fleet.copies(&name), &sources.join(&name), 3);
     }
 }
 
-fn is_whole(copy: &Copy, source: &Path) -> bool {
-    copy.state == "live" && copy.in_sync && try_references(&copy.path) == try_references(source)
-}
-
-fn damage(copy: &Copy, kind: u64) {
-    match kind {
-        0 => drop(std::fs::remove_dir_all(&copy.path)),
-        1 => drop(std::fs::remove_file(copy.path.join("packed-refs"))),
-        _ => drop(std::fs::write(copy.path.join("HEAD"), "ref: refs/heads/nowhere\n")),
-    }
+/// A worker that wakes hangs up before it says anything more: this says in its name, and under its epoch, the worst that
+/// it could.
+fn the_agent_refuses_what_was_lost(fleet: &Fleet, fileserver: &str) {
+    let ended = history::attempts(&fleet.database_url);
+    let lost = ended.iter().find(|one| one.outcome == "lost").expect("it was taken over");
+    let enrolment = std::fs::read(fleet.directory.join("wrk-1.json")).expect("an enrolment");
+    let url = fleet.json(&["fileserver", "show", fileserver])["url"].as_str().expect("an address").to_owned();
+    let to = End { name: fileserver.to_owned(), url };
+    let answer = tokio::runtime::Runtime::new().expect("a runtime").block_on(async {
+        let agents = Agents::new(&serde_json::from_slice(&enrolment).expect("JSON")).expect("a client");
+        let ask = QuarantineRequest { reason: "too late".to_owned(), version: None };
+        agents.quarantine(&to, RepositoryId(lost.repository), lost.epoch, &ask).await
+    });
+    assert!(format!("{answer:?}").contains("OldEpoch"), "{answer:?}");
 }
 
 fn mebibytes() -> usize {

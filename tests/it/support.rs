@@ -2,6 +2,7 @@
 
 pub mod browser;
 pub mod chance;
+pub mod damage;
 pub mod door;
 pub mod engine;
 pub mod fleet;

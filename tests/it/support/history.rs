@@ -69,6 +69,14 @@ pub fn assert_evaluated_once_a_schedule(url: &str, schedule: &str) {
         .windows(2)
         .filter(|two| two[0].0 == two[1].0 && for_one_time(&two[0].0, two[0].1, two[1].1))
         .collect();
+    let gaps = rows.windows(2).filter(|two| two[0].0 == two[1].0).map(|two| two[1].1 - two[0].1);
+    let longest = gaps.max().unwrap_or(0);
+    println!("{} evaluations, {longest} ms apart at most; twice for one time: {twice:?}", rows.len());
+    // A controller that is killed amid an evaluation has the goal until its lease ends, and so may the next one.
+    assert!(
+        u128::from(longest.unsigned_abs()) < super::promised(super::secs(60)).as_millis(),
+        "a goal was left out"
+    );
     assert!(rows.len() > 10, "goals were evaluated");
     // A controller that starts evaluates what is overdue at once, so a kill may bring one forward.
     assert!(twice.len() * 50 <= rows.len(), "evaluated twice in a schedule: {twice:?} of {}", rows.len());
