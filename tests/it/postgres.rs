@@ -19,8 +19,8 @@ const SETTINGS: &str = "[goals]\nschedule = \"*/3 * * * * *\"\n[worker]\nlease =
 /// Health says what is wrong within this.
 const NOTICED: Duration = secs(10);
 
-/// Ten seconds, and the schedule of the goals that show it.
-const GOES_ON: Duration = secs(14);
+/// A goal is evaluated again within this.
+const GOES_ON: Duration = secs(10);
 /// From then on until a repair is done: an evaluation, a dispatch round, a worker that is back, and the copy itself.
 const REPAIRED: Duration = secs(20);
 

@@ -7,7 +7,7 @@ use crate::support::postgres::Server;
 use crate::support::process::signal;
 use crate::support::source::{git, git_passes, many_references, references, small};
 use crate::support::up::Up;
-use crate::support::{secs, until};
+use crate::support::{is_long, secs, until};
 use std::io::{Read as _, Write as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -65,11 +65,11 @@ pub fn on_engines(name: &str, test: impl Fn(&Up)) {
 }
 
 /// What somebody does who does as they are told: copies on a machine that is busy with other tests vote late, and while a
-/// push is settled others are asked to try again.
+/// push is settled others are asked to try again. Where tests have the machine to themselves, the first answer counts.
 pub fn again(ask: impl Fn() -> Output) -> Output {
     let mut output = ask();
     for _ in 0..3 {
-        if output.status.success() || !said(&output).contains("try again") {
+        if is_long() || output.status.success() || !said(&output).contains("try again") {
             break;
         }
         output = ask();

@@ -263,7 +263,9 @@ async fn the_attempts_of_a_killed_worker_are_taken_over_and_the_backlog_drains(s
     let killed = Instant::now();
     let lost = "SELECT count(*) FROM attempt_history WHERE outcome = 'lost'";
     stage.until("all are taken over", async |stage| stage.number(lost).await == i64::from(running)).await;
-    assert!(killed.elapsed() < Duration::from_mins(1), "a lease of 1.5 s and a few seconds: {:?}", killed.elapsed());
+    // At full size it has the machine to itself.
+    let soon = Duration::from_secs(if is_full() { 8 } else { 60 });
+    assert!(killed.elapsed() < soon, "a lease of 1.5 s and a few seconds: {:?}", killed.elapsed());
     let db = stage.db().clone();
     let working = on_the_side(async move {
         loop {
