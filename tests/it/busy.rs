@@ -97,7 +97,7 @@ impl Robot<'_> {
 }
 
 /// What did not help is tried again soon, so that a test sees the end of it.
-fn impatient(fleet: &Fleet) {
+pub fn impatient(fleet: &Fleet) {
     let file = fleet.directory.join("repairs/resync.toml");
     let text = std::fs::read_to_string(&file).expect("a repair");
     let edited = text.replace("= \"10s\"", "= \"1s\"").replace("= \"1h\"", "= \"1s\"");

@@ -243,12 +243,22 @@ fn two_are_emptied_at_once_while_clones_run_and_it_ends_only_when_nothing_runs_t
     assert_eq!(up.json(&["fileserver", "show", &first])["intent"], "retire");
 }
 
-// Cases 9 and 18: what is in the way is named, one by one, the time that is given is kept, and it can be cancelled.
+// Cases 9, 17 and 18: what is in the way is named, one by one, and blocks nothing else; the time that is given is kept, and
+// it can be cancelled.
 #[test]
 fn a_drain_that_cannot_go_on_names_what_is_in_the_way_and_is_cancelled() {
     let mut up = Up::start(&["--fileservers", "4", "--no-respawn", "--grace", "1h"]);
     imported(&up);
-    let holders: Vec<String> = up.copies("r0").into_iter().map(|copy| copy.fileserver).collect();
+    let mut holders: Vec<String> = up.copies("r0").into_iter().map(|copy| copy.fileserver).collect();
+    // Of what is on the first of them, this one has other places to go to.
+    up.done(&["repo", "create", "pair", "--wanted", "2"]);
+    let saved = |up: &Up, away: &[&str]| {
+        let copies = up.copies("pair");
+        if live_elsewhere(&copies, away) == 2 { Ok(()) } else { Err(format!("{copies:?}")) }
+    };
+    until("it has its copies", secs(60), || saved(&up, &[]));
+    let pair = up.copies("pair");
+    holders.sort_by_key(|name| pair.iter().all(|copy| copy.fileserver != *name));
     let place =
         (1..=4).map(|n| format!("fs-{n}")).find(|name| !holders.contains(name)).expect("one without r0");
     let stopped = agent(up.process().pid(), &place);
@@ -272,6 +282,7 @@ fn a_drain_that_cannot_go_on_names_what_is_in_the_way_and_is_cancelled() {
     assert_eq!(output.status.code(), Some(6), "{said}");
     assert!(began.elapsed() < promised(secs(60)));
     assert!(said.contains("in the way: repository r0: no fileserver may take the copy"), "{said}");
+    until("what can be saved does not wait for it", secs(120), || saved(&up, &[&holders[0]]));
     up.done(&["fileserver", "serve", &holders[0], "--reason", "changed my mind"]);
     signal(stopped, "CONT");
     up.met(120);

@@ -35,6 +35,7 @@ mod push;
 mod redis;
 mod references;
 mod refusals;
+mod relapse;
 mod removal;
 mod repairs;
 mod restore;

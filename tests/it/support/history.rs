@@ -4,7 +4,7 @@ use std::str::FromStr as _;
 use trued::controller::schedule;
 
 /// One ended attempt.
-#[derive(Debug, Clone)]
+#[derive(Debug, Clone, sqlx::FromRow)]
 pub struct Ended {
     pub repository: i64,
     pub repair: String,
@@ -13,17 +13,17 @@ pub struct Ended {
     pub queued_at: i64,
     pub started_at: Option<i64>,
     pub finished_at: i64,
+    pub write_lock: bool,
 }
 
-const TEXT: &str = "SELECT repository_id, repair, outcome, epoch, queued_at, started_at, finished_at \
+const TEXT: &str = "SELECT repository_id AS repository, repair, outcome, epoch, queued_at, started_at, finished_at, \
+                           COALESCE(CAST(plan->'write_lock' AS TEXT), '') = 'true' AS write_lock \
                       FROM attempt_history ORDER BY finished_at, id";
-
-type Row = (i64, String, String, i64, i64, Option<i64>, i64);
 
 /// All ended attempts, in the order of their ends.
 pub fn attempts(url: &str) -> Vec<Ended> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
-    let rows: Vec<Row> = runtime.block_on(async {
+    runtime.block_on(async {
         if url.starts_with("sqlite:") {
             use sqlx::ConnectOptions as _;
             let options = sqlx::sqlite::SqliteConnectOptions::from_str(url).expect("a URL").read_only(true);
@@ -34,17 +34,7 @@ pub fn attempts(url: &str) -> Vec<Ended> {
             let mut connection = sqlx::PgConnection::connect(url).await.expect("the server answers");
             sqlx::query_as(TEXT).fetch_all(&mut connection).await.expect("rows")
         }
-    });
-    let ended = |(repository, repair, outcome, epoch, queued_at, started_at, finished_at): Row| Ended {
-        repository,
-        repair,
-        outcome,
-        epoch,
-        queued_at,
-        started_at,
-        finished_at,
-    };
-    rows.into_iter().map(ended).collect()
+    })
 }
 
 /// No goal was evaluated twice for one time of its schedule. One that was late for its time, on a busy machine, may begin

@@ -15,7 +15,7 @@ use crate::repair::view::RepositoryView;
 
 mod toys;
 
-use toys::{Dice, any_repository, effect};
+use toys::{Dice, any_goals, any_repository, effect};
 
 const TICK: Millis = 10_000;
 /// Rounds in which faults happen, and rounds within which all must be well after that.
@@ -42,6 +42,8 @@ struct Sim {
     /// When, of which repair, and whether the rate binds it.
     starts: Vec<(u32, String, bool)>,
     ids: i64,
+    /// The goals of this fleet, by the steps of their repairs, and how urgent each is.
+    goals: Vec<(Step, i32)>,
     /// Copies are moved away from it.
     crowded: FileserverId,
     /// Whether the last round cancelled what only reads.
@@ -72,6 +74,7 @@ impl Sim {
         let fleet_in_flight = limit(&mut dice, 6);
         let (open, under, starts) = (BTreeMap::new(), Vec::new(), Vec::new());
         Self {
+            goals: any_goals(&mut dice),
             seed,
             dice,
             tick: 0,
@@ -249,8 +252,9 @@ impl Sim {
         let mut open = BTreeMap::new();
         let copies_of = |one: &Finding| one.evidence.get("countable").and_then(serde_json::Value::as_u64);
         for (step, subject, copies) in returned {
+            let Some(&(_, priority)) = self.goals.iter().find(|(of, _)| *of == step) else { continue };
             self.ids += 1;
-            let mut fresh = finding(self.ids, step, subject);
+            let mut fresh = Finding { priority, ..finding(self.ids, step, subject) };
             (fresh.opened_at, fresh.lane) =
                 (self.now, if copies == Some(1) { Lane::Last } else { fresh.lane });
             fresh.evidence.extend(copies.map(|many| ("countable".to_owned(), serde_json::Value::from(many))));

@@ -73,3 +73,10 @@ pub(super) fn any_repository(dice: &mut Dice, id: i64, servers: i64) -> Reposito
     }
     view
 }
+
+/// Operators take goals away, and have their own ideas of what is urgent.
+pub(super) fn any_goals(dice: &mut Dice) -> Vec<(Step, i32)> {
+    let steps = [Step::Replicate, Step::Resync, Step::Verify, Step::Remove, Step::Move];
+    let goal = |step| (!dice.one_in(6)).then(|| (step, i32::try_from(dice.below(1_000)).unwrap()));
+    steps.into_iter().filter_map(goal).collect()
+}
