@@ -13,6 +13,7 @@ use crate::repair::safety;
 use crate::repair::testing::finding;
 use crate::repair::view::RepositoryView;
 
+mod forecasts;
 mod toys;
 
 use toys::{Dice, any_goals, any_repository, effect};

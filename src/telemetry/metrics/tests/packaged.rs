@@ -30,7 +30,7 @@ fn exposed() -> String {
     metrics.locks_removed("fs-1", 0);
     metrics.backlog(FindingState::Stuck, 0);
     metrics.backlog_age(1);
-    metrics.health("SQL_AWAY", false);
+    metrics.health("SQL_AWAY", true);
     metrics.reminders("sent", 1);
     metrics.database(true, Some(second));
     metrics.redis(true);
@@ -39,8 +39,11 @@ fn exposed() -> String {
     loops.succeeded("resync", 1, second);
     router.read("served");
     router.tried("begun");
+    router.tried("failed");
+    router.first_byte(second);
     router.pushes().ended("committed", 1, second);
     router.pushes().votes("counted", 3);
+    router.pushes().votes("late", 1);
     metrics.text().unwrap()
 }
 
@@ -143,20 +146,28 @@ fn prometheus_takes_the_metrics_the_alerts_and_the_dashboards_queries() {
     assert!(output.status.success() && said.trim().is_empty(), "{said}");
     passes(promtool(&["check", "rules", "trued.rules.yml"]).unwrap());
     passes(promtool(&["test", "rules", "trued.rules.test.yml"]).unwrap());
-    // As rules, so that they are read without a server.
-    let rules: Vec<_> = expressions()
-        .into_iter()
-        .enumerate()
-        .map(|(number, (_, text))| {
-            let text = text.replace("$__rate_interval", "5m");
-            serde_json::json!({ "record": format!("trued:query_{number}"), "expr": text })
-        })
-        .collect();
     let directory = tempfile::tempdir().unwrap();
     let file = directory.path().join("queries.yml");
-    let groups = serde_json::json!({ "groups": [{ "name": "dashboards", "rules": rules }] });
-    std::fs::write(&file, groups.to_string()).unwrap();
-    passes(promtool(&["check", "rules", file.to_str().unwrap()]).unwrap());
+    std::fs::write(&file, every_panel_shows_something().to_string()).unwrap();
+    passes(promtool(&["test", "rules", file.to_str().unwrap()]).unwrap());
+}
+
+/// A test for promtool: each query of a dashboard is run over ten scrapes of the real metrics, between which counters
+/// rise, and gives a number.
+fn every_panel_shows_something() -> serde_json::Value {
+    let scraped = classic(&exposed());
+    let series = scraped.lines().filter(|line| !line.starts_with('#')).map(|line| {
+        let (series, value) = line.rsplit_once(' ').unwrap();
+        let name = series.split('{').next().unwrap();
+        let rises = ["_total", "_bucket", "_sum", "_count"].iter().any(|ending| name.ends_with(ending));
+        serde_json::json!({ "series": series, "values": format!("{value}+{}x10", if rises { value } else { "0" }) })
+    });
+    let queries = expressions().into_iter().map(|(_, text)| {
+        let text = format!("count(({}) >= 0) > bool 0", text.replace("$__rate_interval", "5m"));
+        serde_json::json!({ "expr": text, "eval_time": "10m", "exp_samples": [{ "labels": "{}", "value": 1 }] })
+    });
+    let (series, queries): (Vec<_>, Vec<_>) = (series.collect(), queries.collect());
+    serde_json::json!({ "tests": [{ "interval": "1m", "input_series": series, "promql_expr_test": queries }] })
 }
 
 #[test]
