@@ -1,19 +1,22 @@
 //! `trued bench`, each command over a fleet so small that figures mean nothing: what is shown is that they measure.
 
+use crate::commands::assert_documented;
 use crate::support::process::trued;
 use serde_json::Value;
 
-/// What a command answers programs, over this database.
+/// What a command answers programs, over this database; `_` stands for a space within a word.
 fn bench(database: &str, words: &str) -> Value {
     let output = trued()
         .arg("bench")
-        .args(words.split(' '))
+        .args(words.split(' ').map(|word| word.replace('_', " ")))
         .args(["--database-url", database, "-o", "json"])
         .output()
         .expect("runs");
     let said = String::from_utf8_lossy(&output.stderr);
     assert!(output.status.success(), "trued bench {words}: {said}");
-    serde_json::from_slice(&output.stdout).expect(words)
+    let answer = serde_json::from_slice(&output.stdout).expect(words);
+    assert_documented(&format!("bench {}", words.split(' ').next().expect("a command")), &answer);
+    answer
 }
 
 /// A number somewhere in an answer.
@@ -79,16 +82,8 @@ fn a_loss_is_told_from_its_beginning_to_its_end() {
     let database = format!("sqlite:{}", directory.path().join("sample.db").display());
     bench(&database, "fleet --repositories 60 --fileservers 6 --racks 6 --stale 0%");
     let words = "agents --lifted --grace 1s --latency 1ms --schedule */2_*_*_*_*_* --for 100s";
-    let words: Vec<_> = words.split(' ').map(|word| word.replace('_', " ")).collect();
-    let output = trued()
-        .arg("bench")
-        .args(words)
-        .args(["--database-url", &database, "-o", "json"])
-        .output()
-        .expect("runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    let story: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{said}"));
-    assert!(number(&story, "/done_s") > 0.0, "{story:#}\n{said}");
+    let story = bench(&database, words);
+    assert!(number(&story, "/done_s") > 0.0, "{story:#}");
     assert!(number(&story, "/attempts") >= number(&story, "/evaluations/0/opened"));
     assert!(whole(&story, "/of_goals/replicas-suffice") >= whole(&story, "/attempts"), "{story:#}");
     assert!(number(&story, "/parts/controller") > 0.0, "{story:#}");
@@ -101,16 +96,8 @@ fn a_rack_that_returns_leaves_nothing_open() {
     let database = format!("sqlite:{}", directory.path().join("sample.db").display());
     bench(&database, "fleet --repositories 60 --fileservers 12 --racks 6 --stale 0%");
     let words = "agents --lose-racks 1 --back-after 30s --grace 1s --schedule */2_*_*_*_*_* --for 100s";
-    let words: Vec<_> = words.split(' ').map(|word| word.replace('_', " ")).collect();
-    let output = trued()
-        .arg("bench")
-        .args(words)
-        .args(["--database-url", &database, "-o", "json"])
-        .output()
-        .expect("runs");
-    let said = String::from_utf8_lossy(&output.stderr);
-    let story: Value = serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("{said}"));
-    assert!(number(&story, "/done_s") > 0.0, "{story:#}\n{said}");
+    let story = bench(&database, words);
+    assert!(number(&story, "/done_s") > 0.0, "{story:#}");
     let brakes = story["brakes"].as_array().expect("a list");
-    assert!(brakes.iter().any(|brake| brake == "rack:rack-1"), "{story:#}\n{said}");
+    assert!(brakes.iter().any(|brake| brake == "rack:rack-1"), "{story:#}");
 }

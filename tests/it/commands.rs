@@ -18,7 +18,7 @@ const PAGE: &str = include_str!("../../docs/reference/json.md");
 const OTHERS: [&str; 7] = ["up", "serve", "worker", "router", "agent", "completions", "man"];
 
 /// Each command with its arguments and exit code, in an order in which they can follow each other. `GOAL` and
-/// `REPAIR` are files, `SOURCE` is a repository, `ID` a finding that is open.
+/// `REPAIR` are files, `SOURCE` is a repository, `ID` a finding that is open, `ATTEMPT` one that is under way.
 const ASKED: &[(&str, &str, i32)] = &[
     ("migrate", "--check --database-url DATABASE", 0),
     ("repo import", "SOURCE --name demo --reason moved", 0),
@@ -35,6 +35,7 @@ const ASKED: &[(&str, &str, i32)] = &[
     ("inventory import", "--dry-run", 0),
     ("part add", "worker w-9 --dry-run", 0),
     ("part list", "", 0),
+    ("part withdraw", "w-8 --reason x --yes", 0),
     ("part withdraw", "worker --reason x --yes --dry-run", 1),
     ("audit", "", 0),
     ("token create", "ann --role viewer", 0),
@@ -74,6 +75,9 @@ const ASKED: &[(&str, &str, i32)] = &[
     ("backlog cancel", "ID --reason x --yes", 0),
     ("backlog bump", "ID --reason x --yes", 0),
     ("attempts", "", 0),
+    ("goal evaluate", "flood", 3),
+    ("goal approve", "flood --reason x", 0),
+    ("attempts cancel", "ATTEMPT --reason x", 0),
     ("attempts cancel", "999999 --reason x", 2),
     ("limits", "", 0),
     ("limits show", "", 0),
@@ -128,6 +132,23 @@ fn fields(answer: &Value) -> BTreeSet<String> {
     answer.as_object().map(|all| all.keys().map(name).collect()).unwrap_or_default()
 }
 
+/// Holds an answer against the page, where a command succeeds only in a fleet that another test has.
+pub fn assert_documented(path: &str, answer: &Value) {
+    let (fields, known) = (fields(answer), documented(path).unwrap_or_default());
+    assert!(!fields.is_empty() && fields.is_subset(&known), "docs/reference/json.md, `{path}`: {fields:?}");
+}
+
+fn slow_attempt(up: &Up) -> String {
+    let mut id = None;
+    until("the slow repair is begun", secs(60), || {
+        let live = up.json(&["attempts"]);
+        let slow = live["attempts"].as_array().expect("attempts").iter().find(|one| one["repair"] == "slow");
+        id = slow.map(|one| one["id"].to_string());
+        slow.map(drop).ok_or_else(|| live.to_string())
+    });
+    id.expect("an attempt")
+}
+
 #[test]
 fn every_command_answers_programs_as_its_page_says_and_ends_with_its_code() {
     let mut up = Up::start(&[]);
@@ -137,6 +158,15 @@ fn every_command_answers_programs_as_its_page_says_and_ends_with_its_code() {
     let (_, limits) = limits.split_once("[throttle]").expect("its limits");
     std::fs::write(repairs.join("nothing.toml"), format!("{NOTHING}{limits}")).expect("written");
     std::fs::write(goals.join("always.sql"), ALWAYS).expect("written");
+    // One that is braked, and whose repair takes long.
+    let slow = NOTHING.replace("\"/bin/false\"", "\"/bin/sleep\", \"100\"");
+    std::fs::write(repairs.join("slow.toml"), format!("{slow}{limits}")).expect("written");
+    let flood = ALWAYS
+        .replace("always", "flood")
+        .replace("nothing\n", "slow\n-- brake: 0\n")
+        .replace("name AS", "'f' AS");
+    std::fs::write(goals.join("flood.sql"), flood).expect("written");
+    up.done(&["part", "add", "worker", "w-8"]);
     // All of them at once.
     up.process().signal("TERM");
     up.process().ends(secs(20));
@@ -159,6 +189,7 @@ fn every_command_answers_programs_as_its_page_says_and_ends_with_its_code() {
             "SOURCE" => source.display().to_string(),
             "DATABASE" => format!("sqlite:{}", up.data().join("trued.db").display()),
             "ID" => id(),
+            "ATTEMPT" => slow_attempt(&up),
             "HOLDER" => up.copies("demo")[0].fileserver.clone(),
             other => other.replace('_', if *path == "goal set" { " " } else { "_" }),
         };

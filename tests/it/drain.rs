@@ -1,5 +1,6 @@
 //! Fileservers are emptied while clones go on, refused where it cannot be, cancelled, lost, and found with an empty disk.
 
+use crate::commands::assert_documented;
 use crate::router::{clone_url, done};
 use crate::support::process::{Process, signal, trued};
 use crate::support::source::{heavy, small};
@@ -347,7 +348,8 @@ fn an_empty_disk_is_refilled_once_it_is_accepted() {
     assert!(standing(&up, &victim).is_empty(), "nothing is refilled before it is accepted");
     let unsure = up.run(&["fileserver", "accept-empty", &victim]);
     assert_eq!(unsure.status.code(), Some(2), "nobody confirmed it");
-    up.done(&["fileserver", "accept-empty", &victim, "--yes", "--reason", "a new disk"]);
+    let accepted = up.json(&["fileserver", "accept-empty", &victim, "--yes", "--reason", "a new disk"]);
+    assert_documented("fileserver accept-empty", &accepted);
     until("every copy is on the new disk", secs(120), || {
         let missing: Vec<_> = (0..REPOSITORIES)
             .map(|n| format!("r{n}"))
@@ -373,6 +375,7 @@ fn a_lost_fileserver_is_forgotten_as_others_suffice_and_then_retires() {
         let health = up.json(&["fileserver", "show", &victim])["health"].clone();
         if health == "offline" { Ok(()) } else { Err(health.to_string()) }
     });
+    assert_documented("fileserver lost", &up.json(&["fileserver", "lost", &victim, "--yes", "--dry-run"]));
     let output =
         up.run(&["fileserver", "lost", &victim, "--yes", "--reason", "fire", "--watch", "--timeout", "150s"]);
     assert_eq!(output.status.code(), Some(0), "{}", String::from_utf8_lossy(&output.stdout));
@@ -380,7 +383,7 @@ fn a_lost_fileserver_is_forgotten_as_others_suffice_and_then_retires() {
     for n in 0..REPOSITORIES {
         assert_eq!(live_elsewhere(&up.copies(&format!("r{n}")), &[&victim]), 3);
     }
-    up.done(&["fileserver", "retire", &victim]);
+    assert_documented("fileserver retire", &up.json(&["fileserver", "retire", &victim]));
 }
 
 #[test]
