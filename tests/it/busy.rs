@@ -3,13 +3,13 @@
 
 use crate::push::{equal, equal_copies, work};
 use crate::removal::goals_without_patience;
-use crate::router::{again, client, said};
+use crate::router::{again, client, done, said};
 use crate::seats::Over;
 use crate::support::door::{Door, Passes};
 use crate::support::engine::Engine;
 use crate::support::fleet::Fleet;
 use crate::support::source::{git, git_passes, heavy, small};
-use crate::support::{promised, secs, until};
+use crate::support::{history, promised, secs, until};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::process::Output;
@@ -203,6 +203,35 @@ fn a_copy_is_resynced_beside_pushes_and_under_a_lock_of_seconds_where_they_outru
     }
 }
 
+// Case 5: elsewhere thousands of repositories took no pushes any more after such a blip.
+#[test]
+fn a_fileserver_that_is_silent_for_half_a_minute_costs_no_push_and_no_copy() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let engine = Engine::sqlite(directory.path());
+    let mut fleet = Fleet::start(directory.path(), &engine.url, 4, &SETTINGS.replace("*/2", "*/10"));
+    fleet.start_worker();
+    let source = small(&directory.path().join("sources"), "thing", 2);
+    fleet.done(&["repo", "import", source.to_str().expect("text")]);
+    let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
+    let silent = fleet.copies("thing").remove(0).fileserver;
+    let agent = &fleet.agents[silent["fs-".len()..].parse::<usize>().expect("a number") - 1];
+    agent.signal("STOP");
+    let began = Instant::now();
+    for third in 1..=3 {
+        done(&source, &["push", "-q", &url, &format!("main:refs/heads/meanwhile-{third}")]);
+        std::thread::sleep(secs(10 * third).saturating_sub(began.elapsed()));
+    }
+    agent.signal("CONT");
+    until("it is back in service", promised(secs(10)), || {
+        let shown = fleet.json(&["fileserver", "show", &silent]);
+        if shown["health"] == "online" && shown["counts"] == true { Ok(()) } else { Err(shown.to_string()) }
+    });
+    assert_eq!(equal(|| fleet.copies("thing"), 3).matches("meanwhile").count(), 3);
+    let ended = history::attempts(&engine.url);
+    assert!(ended.iter().all(|one| ["resync", "verify"].contains(&one.repair.as_str())), "{ended:#?}");
+    assert_eq!(fleet.copies("thing").len(), 3);
+}
+
 /// How many repositories are moved about.
 const MANY: usize = 6;
 
@@ -237,12 +266,7 @@ fn amid_deaths(fleet: &mut Fleet, what: &str, is_so: impl Fn(&Fleet) -> bool) ->
         deaths += 1;
     }
     println!("{deaths} died: {what}");
-    // One that is being emptied is online, and does not count.
-    until("all fileservers are online", secs(60), || {
-        let listed = fleet.json(&["fileserver", "list"]);
-        let all = listed["fileservers"].as_array().expect("fileservers");
-        if all.iter().all(|one| one["health"] == "online") { Ok(()) } else { Err(format!("{listed:#}")) }
-    });
+    fleet.all_answer();
     until(what, secs(240), || if is_so(fleet) { Ok(()) } else { Err(fleet.said()) });
     deaths
 }
@@ -291,7 +315,13 @@ fn nothing_acknowledged_is_lost_while_copies_are_moved_and_removed_and_parts_die
         let copies = |fleet: &Fleet| fleet.copies("r0").iter().filter(|copy| copy.state == "live").count();
         fleet.done(&["repo", "set-replicas", "r0", "4"]);
         deaths += amid_deaths(&mut fleet, "there is one more copy", |fleet| copies(fleet) == 4);
+        // A removal is over before anybody has seen it run: its worker ends by itself, after the intent.
+        std::fs::write(fleet.points(), "removal.marked").expect("written");
         fleet.done(&["repo", "set-replicas", "r0", "3"]);
+        until("the worker dies amid a removal", secs(240), || {
+            if fleet.workers[0].is_gone() { Ok(()) } else { Err(fleet.said()) }
+        });
+        fleet.revive();
         deaths += amid_deaths(&mut fleet, "it is taken away", |fleet| copies(fleet) == 3);
         assert!(deaths > 0, "nothing died amid the work");
         drop(ended);

@@ -6,8 +6,11 @@ use crate::router::{client, done, said};
 use crate::support::engine::{Engine, postgres_server};
 use crate::support::fleet::Fleet;
 use crate::support::history;
+use crate::support::postgres::Server;
 use crate::support::source::{git, small};
 use crate::support::{secs, until};
+use std::path::Path;
+use std::process::Output;
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"3s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
@@ -16,7 +19,7 @@ const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \
 /// pushes next.
 type End = (&'static str, bool, bool);
 
-fn amid_a_push(engine: &Engine, directory: &std::path::Path, ends: [End; 2]) {
+fn amid_a_push(engine: &Engine, directory: &Path, ends: [End; 2]) {
     let mut fleet = Fleet::start(directory, &engine.url, 3, SETTINGS);
     fleet.start_worker();
     let source = small(&directory.join("sources"), "thing", 2);
@@ -65,25 +68,64 @@ fn a_push_whose_router_died_between_the_copies_commits_and_the_outcome_stands_ev
 #[test]
 fn two_evaluations_settle_the_push_of_a_dead_router() {
     let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
+    settled_by_evaluations(directory.path(), &Engine::sqlite(directory.path()).url, |fleet, here| {
+        std::fs::write(fleet.points(), "push.done").expect("written");
+        client(here, &["push", "-q", "origin", "one"])
+    });
+}
+
+#[test]
+fn two_evaluations_settle_a_push_whose_outcome_found_the_database_away() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let Some(mut server) = Server::start(directory.path(), &[]) else {
+        return eprintln!("skipped: no PostgreSQL server is installed");
+    };
+    settled_by_evaluations(directory.path(), &server.url(), |fleet, here| {
+        let output = while_it_stands_still(fleet, "push.done", here, &["origin", "one"], || server.stop());
+        server.again();
+        output
+    });
+}
+
+/// Pushes through the first router, which stands still at a point while something is done.
+fn while_it_stands_still(
+    fleet: &Fleet,
+    point: &str,
+    here: &Path,
+    what: &[&str],
+    meanwhile: impl FnOnce(),
+) -> Output {
+    std::fs::write(fleet.points(), format!("{point} stop")).expect("written");
+    std::thread::scope(|scope| {
+        let pushing = scope.spawn(|| client(here, &[&["push", "-q"], what].concat()));
+        until("its router stands still", secs(60), || {
+            if fleet.points().exists() { Err("it does not".to_owned()) } else { Ok(()) }
+        });
+        meanwhile();
+        fleet.routers[0].signal("CONT");
+        pushing.join().expect("a client")
+    })
+}
+
+/// `push` pushes the branch `one` so that copies commit it and SQL does not hear of that.
+fn settled_by_evaluations(directory: &Path, database: &str, push: impl FnOnce(&Fleet, &Path) -> Output) {
     // Goals are evaluated when the test asks for it, and at no other time.
     let settings = SETTINGS.replace("*/5 * * * * *", "0 0 0 1 1 *");
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, &settings);
+    let mut fleet = Fleet::start(directory, database, 3, &settings);
     fleet.start_worker();
-    let source = small(&directory.path().join("sources"), "thing", 2);
+    let source = small(&directory.join("sources"), "thing", 2);
     fleet.done(&["repo", "import", source.to_str().expect("text")]);
     evaluated_until_met(&fleet);
     let url = format!("http://{}/thing.git", fleet.add_router("rt-1", &[]).0);
-    let here = work(directory.path(), &url, "one");
-    std::fs::write(fleet.points(), "push.done").expect("written");
-    assert!(!client(&here, &["push", "-q", "origin", "one"]).status.success(), "its router died");
+    let here = work(directory, &url, "one");
+    assert!(!push(&fleet, &here).status.success(), "what SQL does not know is not acknowledged");
     // Those before its lease is over find nothing to settle.
     until("the first evaluation sees it", secs(60), || {
         let output = fleet.run(&["goal", "evaluate", "writes-settle"]);
         if output.status.code() == Some(3) { Ok(()) } else { Err(said(&output)) }
     });
     until("it is settled", secs(60), || {
-        let ended = history::attempts(&engine.url);
+        let ended = history::attempts(database);
         let is_settled = ended.iter().any(|one| one.repair == "settle" && one.outcome == "succeeded");
         if is_settled { Ok(()) } else { Err(format!("{ended:?}\n{}", fleet.said())) }
     });
@@ -106,17 +148,11 @@ fn a_router_that_wakes_past_its_lease_neither_commits_nor_acknowledges() {
     fleet.done(&["repo", "import", source.to_str().expect("text")]);
     let urls = ["rt-1", "rt-2"].map(|name| format!("http://{}/thing.git", fleet.add_router(name, &[]).0));
     let here = work(directory.path(), &urls[1], "one");
-    std::fs::write(fleet.points(), "push.verdict stop").expect("written");
-    let late = std::thread::scope(|scope| {
-        let pushing = scope.spawn(|| client(&here, &["push", "-q", &urls[0], "one:refs/heads/late"]));
-        until("its router stands still", secs(60), || {
-            if fleet.points().exists() { Err("it does not".to_owned()) } else { Ok(()) }
+    let late =
+        while_it_stands_still(&fleet, "push.verdict", &here, &[&urls[0], "one:refs/heads/late"], || {
+            // Whoever pushes next takes the push over, and settles it: no copy was told to commit.
+            done(&here, &["push", "-q", "origin", "one:refs/heads/next"]);
         });
-        // Whoever pushes next takes the push over, and settles it: no copy was told to commit.
-        done(&here, &["push", "-q", "origin", "one:refs/heads/next"]);
-        fleet.routers[0].signal("CONT");
-        pushing.join().expect("a client")
-    });
     assert!(!late.status.success(), "it was settled without this router: {}", said(&late));
     fleet.met(60);
     let all = equal(|| fleet.copies("thing"), 3);

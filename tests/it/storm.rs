@@ -4,6 +4,7 @@
 //!
 //! `TRUED_TEST_STORM` says for how many seconds (full: 1,200), `TRUED_TEST_SEED` which troubles come.
 
+mod drains;
 mod ledger;
 
 use crate::push::equal_copies;
@@ -46,8 +47,8 @@ enum Trouble {
     AgentMute(usize),
     RouterKilled(usize),
     RouterStopped(usize),
-    /// The last fileserver is being emptied.
-    Emptied,
+    /// It reaches clients and agents, and not the database.
+    RouterCut(usize),
     DatabaseStopped,
 }
 
@@ -55,6 +56,8 @@ enum Trouble {
 struct World {
     fleet: Fleet,
     doors: Vec<Door>,
+    /// From each router to the database.
+    ways: Vec<Door>,
     server: Server,
 }
 
@@ -63,7 +66,7 @@ impl Trouble {
     fn draw(chance: &Chance) -> (Self, Duration) {
         let below = |bound: usize| usize::try_from(chance.next() % bound as u64).expect("small");
         let (agent, router) = (below(FILESERVERS), below(ROUTERS));
-        let (trouble, most) = match below(18) {
+        let (trouble, most) = match below(19) {
             0..=3 => (Self::AgentKilled(agent), 4),
             4..=5 => (Self::AgentStopped(agent), 12),
             6..=7 => (Self::AgentCut(agent), 8),
@@ -71,7 +74,7 @@ impl Trouble {
             11..=12 => (Self::RouterKilled(router), 2),
             13..=14 => (Self::RouterStopped(router), 14),
             15..=16 => (Self::DatabaseStopped, 7),
-            _ => (Self::Emptied, 30),
+            _ => (Self::RouterCut(router), 10),
         };
         (trouble, Duration::from_millis(chance.next() % (most * 1_000)))
     }
@@ -80,9 +83,8 @@ impl Trouble {
     fn part(self) -> (usize, usize) {
         match self {
             Self::AgentKilled(n) | Self::AgentStopped(n) | Self::AgentCut(n) | Self::AgentMute(n) => (0, n),
-            Self::RouterKilled(n) | Self::RouterStopped(n) => (1, n),
+            Self::RouterKilled(n) | Self::RouterStopped(n) | Self::RouterCut(n) => (1, n),
             Self::DatabaseStopped => (2, 0),
-            Self::Emptied => (3, 0),
         }
     }
 
@@ -96,8 +98,7 @@ impl Trouble {
             Self::RouterKilled(n) => fleet.routers[n].kill(),
             Self::RouterStopped(n) => fleet.routers[n].signal("STOP"),
             Self::DatabaseStopped => world.server.pause(true),
-            // Refused while too many others are away: then it is not emptied.
-            Self::Emptied => drop(fleet.run(&["fileserver", "evacuate", &last(), "--reason", "a test"])),
+            Self::RouterCut(n) => world.ways[n].set(Passes::Nothing),
         }
     }
 
@@ -107,20 +108,20 @@ impl Trouble {
             Self::AgentKilled(n) => fleet.restart_agent(n + 1),
             Self::AgentStopped(n) => fleet.agents[n].signal("CONT"),
             Self::AgentCut(n) | Self::AgentMute(n) => world.doors[n].set(Passes::All),
-            Self::RouterKilled(n) => fleet.restart_router(n + 1),
+            Self::RouterKilled(n) => {
+                fleet.database_url = through(&world.ways[n]);
+                fleet.restart_router(n + 1);
+            }
             Self::RouterStopped(n) => fleet.routers[n].signal("CONT"),
             Self::DatabaseStopped => world.server.pause(false),
-            // The database may be away just then.
-            Self::Emptied => until("it serves again", secs(60), || {
-                let output = fleet.run(&["fileserver", "serve", &last(), "--reason", "a test"]);
-                if output.status.success() { Ok(()) } else { Err(said(&output)) }
-            }),
+            Self::RouterCut(n) => world.ways[n].set(Passes::All),
         }
     }
 }
 
-fn last() -> String {
-    format!("fs-{FILESERVERS}")
+/// The database's URL for who reaches it through this door.
+fn through(door: &Door) -> String {
+    format!("postgres://postgres@{}/trued", door.address)
 }
 
 /// Up to two troubles at a time, until the time is over, or a client has seen what must not be; how many there were.
@@ -129,11 +130,7 @@ fn trouble(world: &mut World, chance: &Chance, until: Instant, over: &AtomicBool
     let _ended = Over(over);
     let (mut now, mut count): (Vec<(Trouble, Instant)>, usize) = (Vec::new(), 0);
     while Instant::now() < until && !over.load(Ordering::Relaxed) {
-        // Without the database no fileserver can be told to serve again: that waits for its return.
-        let is_away = now.iter().any(|(trouble, _)| *trouble == Trouble::DatabaseStopped);
-        let (over, rest) = now.into_iter().partition(|(trouble, until)| {
-            *until <= Instant::now() && !(is_away && *trouble == Trouble::Emptied)
-        });
+        let (over, rest) = now.into_iter().partition(|(_, until)| *until <= Instant::now());
         now = rest;
         for (trouble, _) in over {
             trouble.end(world);
@@ -271,10 +268,12 @@ fn world(directory: &Path, server: Server) -> World {
         let source = small(&directory.join("sources"), name, 2);
         fleet.done(&["repo", "import", source.to_str().expect("text"), "--replicas", &copies.to_string()]);
     }
-    for n in 1..=ROUTERS {
+    let ways: Vec<Door> = (0..ROUTERS).map(|_| Door::to(&format!("127.0.0.1:{}", server.port))).collect();
+    for (n, way) in (1..).zip(&ways) {
+        fleet.database_url = through(way);
         fleet.add_router(&format!("rt-{n}"), &[]);
     }
-    World { fleet, doors, server }
+    World { fleet, doors, ways, server }
 }
 
 #[test]
@@ -295,20 +294,23 @@ fn what_was_acknowledged_in_a_storm_stays_and_the_rest_is_all_or_nothing() {
     let routers = (1..=ROUTERS).map(|n| world.fleet.front(n).to_owned()).collect();
     let shore = Shore { here: &here, routers, ledger: Mutex::default(), over: AtomicBool::new(false) };
     let chance = Chance::new(seed);
-    let troubles = std::thread::scope(|scope| {
-        for who in 0..CLIENTS {
-            let shore = &shore;
-            scope.spawn(move || sail(shore, who, seed));
-        }
-        let troubles = trouble(&mut world, &chance, Instant::now() + secs(lasting), &shore.over);
-        shore.over.store(true, Ordering::Relaxed);
-        troubles
+    let api = world.fleet.url.clone();
+    let (troubles, calm, emptied) = std::thread::scope(|scope| {
+        let emptying = scope.spawn(|| drains::one_after_the_other(&api, "four", &shore.over));
+        let troubles = std::thread::scope(|scope| {
+            for who in 0..CLIENTS {
+                let shore = &shore;
+                scope.spawn(move || sail(shore, who, seed));
+            }
+            trouble(&mut world, &chance, Instant::now() + secs(lasting), &shore.over)
+        });
+        // Goals leave a copy alone whose fileserver is away: they are met before it is back.
+        world.fleet.all_answer();
+        settle(&world.fleet, &here);
+        (troubles, trued::clock::now(), emptying.join().expect("fileservers are emptied"))
     });
     let fleet = &world.fleet;
-    // Goals leave a copy alone whose fileserver is away: they are met before it is back.
     fleet.all_online();
-    settle(fleet, &here);
-    let calm = trued::clock::now();
     fleet.met(180);
     let found = evaluations(&world.server, calm);
     let counts = found.lines().filter_map(|line| line.rsplit('|').next()?.parse::<u32>().ok());
@@ -327,8 +329,9 @@ fn what_was_acknowledged_in_a_storm_stays_and_the_rest_is_all_or_nothing() {
         });
         shore.ledger.lock().expect("no panic").holds(name, &here, &now.expect("it answered"));
     }
+    assert!(emptied > 0 || secs(lasting) < 3 * drains::PATIENCE, "no drain came to its end");
     println!(
-        "{troubles} troubles, {most} evaluations after them; {}",
+        "{troubles} troubles, {emptied} fileservers emptied, {most} evaluations after them; {}",
         shore.ledger.lock().expect("no panic").summary()
     );
 }

@@ -268,6 +268,15 @@ impl Fleet {
         });
     }
 
+    /// Waits until all are online: one that is being emptied is, and does not count.
+    pub fn all_answer(&self) {
+        until("all fileservers are online", secs(60), || {
+            let listed = self.json(&["fileserver", "list"]);
+            let all = listed["fileservers"].as_array().expect("fileservers");
+            if all.iter().all(|one| one["health"] == "online") { Ok(()) } else { Err(format!("{listed:#}")) }
+        });
+    }
+
     /// Runs a command against the API.
     pub fn run(&self, arguments: &[&str]) -> Output {
         trued().args(["--url", &self.url]).args(arguments).output().expect("the program runs")
