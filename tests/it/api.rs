@@ -23,16 +23,15 @@ const CHECKS: &str = "not_a_server_error,status_code_conformance,content_type_co
 fn whatever_the_document_allows_is_answered_as_it_says() {
     let program =
         std::env::var_os("TRUED_TEST_SCHEMATHESIS").unwrap_or_else(|| OsString::from("schemathesis"));
-    if Command::new(&program).arg("--version").output().is_err() {
-        return eprintln!("skipped: schemathesis is not installed (pip install schemathesis)");
-    }
+    let Ok(seconds) = std::env::var("TRUED_TEST_FUZZ_SECONDS") else {
+        return eprintln!("skipped: it takes minutes, and TRUED_TEST_FUZZ_SECONDS is not set");
+    };
     let place = tempfile::tempdir().expect("a directory");
     let settings = place.path().join("trued.toml");
     std::fs::write(&settings, "[http]\nloopback = \"token\"\n").expect("written");
     let up = Up::start(&["--config", settings.to_str().expect("text")]);
     let database = format!("sqlite:{}", up.data().join("trued.db").display());
     let token = up.done(&["token", "create", "tester", "--role", "admin", "--database-url", &database]);
-    let seconds = std::env::var("TRUED_TEST_FUZZ_SECONDS").unwrap_or_else(|_| "40".to_owned());
     let output = Command::new(program)
         .current_dir(place.path())
         .args(["run", &format!("{}/api/openapi.json", url(&up))])
@@ -41,10 +40,11 @@ fn whatever_the_document_allows_is_answered_as_it_says() {
         // It would withdraw its own token.
         .args(["--exclude-path-regex", "revoke", "--continue-on-failure", "--max-time", &seconds])
         .output()
-        .expect("it runs");
+        .expect("schemathesis runs");
     let said = String::from_utf8_lossy(&output.stdout);
     assert!(output.status.success(), "{said}\n{}", String::from_utf8_lossy(&output.stderr));
-    assert!(said.contains("Test cases:"), "nothing was tried:\n{said}");
+    println!("{said}");
+    assert!(said.contains("Test cases:") && !said.contains("No tests were run"), "the time was too short");
 }
 
 fn url(up: &Up) -> String {

@@ -15,7 +15,7 @@ const SETTINGS: &str =
     "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n";
 
 /// A number of the environment, for runs at full size.
-fn size(name: &str, otherwise: usize) -> usize {
+pub fn size(name: &str, otherwise: usize) -> usize {
     std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(otherwise)
 }
 
