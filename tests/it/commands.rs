@@ -48,7 +48,7 @@ const ASKED: &[(&str, &str, i32)] = &[
     ("fileserver serve", "fs-1", 0),
     ("fileserver quiesce", "fs-1 --dry-run", 0),
     ("fileserver evacuate", "fs-1 --dry-run", 0),
-    ("fileserver retire", "fs-1", 4),
+    ("fileserver retire", "HOLDER", 4),
     ("fileserver lost", "fs-1 --yes", 4),
     ("fileserver accept-empty", "fs-1 --yes", 1),
     ("fileserver ok-to-stop", "fs-1 --for 1s", 0),
@@ -288,7 +288,8 @@ fn the_other_forms_and_codes(up: &Up) {
     assert!(imported.to_string().contains("moved"), "{imported}");
     // Draining takes longer than this; nobody there; a goal that never checked.
     let code = |words: &[&str]| up.run(words).status.code();
-    let drain = ["fileserver", "evacuate", "fs-2", "--watch", "--timeout", "1ms", "--reason", "x"];
+    let holder = up.copies("demo").remove(0).fileserver;
+    let drain = ["fileserver", "evacuate", &holder, "--watch", "--timeout", "1ms", "--reason", "x"];
     assert_eq!(code(&drain), Some(6));
     let limit = up.run(&["limits", "set", "resync.in_flight", "100000000", "--reason", "x"]);
     assert_eq!(limit.status.code(), Some(2), "{}", said(&limit));
