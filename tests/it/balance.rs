@@ -8,6 +8,7 @@ use crate::support::engine::Engine;
 use crate::support::fleet::Fleet;
 use crate::support::source::heavy;
 use crate::support::{secs, until};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 const MIB: u64 = 1 << 20;
@@ -103,8 +104,11 @@ fn a_new_fileserver_fills_by_itself_and_then_nothing_moves() {
     fleet.all_online();
     fleet.start_worker();
     let sources = directory.path().join("sources");
-    for n in 0..size.small {
-        heavy(&sources, &format!("s{n}"), 48 << 10);
+    let first = heavy(&sources, "s0", 48 << 10);
+    std::fs::remove_dir_all(first.join(".git/hooks")).expect("git's samples");
+    for n in 1..size.small {
+        let copied = Command::new("cp").arg("-rl").arg(&first).arg(sources.join(format!("s{n}"))).status();
+        assert!(copied.expect("cp runs").success());
     }
     for n in 0..size.large {
         heavy(&sources, &format!("l{n}"), 1 << 20);
@@ -136,7 +140,7 @@ fn a_new_fileserver_fills_by_itself_and_then_nothing_moves() {
     while quiet.elapsed() < size.quiet {
         tables.holds_the_rules();
         assert_eq!(tables.moves(), moved, "something moves {:?} after it was level", quiet.elapsed());
-        std::thread::sleep(Duration::from_millis(500));
+        std::thread::sleep(Duration::from_secs(2));
     }
     assert!(tables.spread() <= 800);
     println!("{moved} moves in {took:?}; {} hundredths of a percent apart", tables.spread());
@@ -146,5 +150,6 @@ fn a_new_fileserver_fills_by_itself_and_then_nothing_moves() {
 /// could not be filled like the others, since it takes one copy of three at most.
 fn capacity(size: &Size, n: usize) -> String {
     let small = n > size.fileservers || n.div_ceil(4).is_multiple_of(2);
-    format!("{}B", if small { size.capacity } else { size.capacity * 3 / 2 })
+    // No two are the same.
+    format!("{}B", size.capacity / 100 * (n as u64 + if small { 90 } else { 145 }))
 }
