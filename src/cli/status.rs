@@ -89,6 +89,13 @@ fn line(text: &str) -> String {
     cut(text.trim_end(), WIDTH) + "\n"
 }
 
+/// Whole, in as many lines as it takes, beside a word in the first column.
+fn labelled(label: &str, text: &str) -> String {
+    const COLUMN: &str = "            ";
+    let lines = wrapped(&format!("{COLUMN}{text}"), WIDTH, COLUMN);
+    format!("{label}{}\n", lines.get(label.len()..).unwrap_or_default())
+}
+
 /// All that stands below the first lines.
 fn details(status: &Status, now: Millis, whole: &dyn Fn(&str) -> String) -> Vec<List> {
     let shown = |goal: &&GoalRow| goal.state != GoalState::Met || goal.error.is_some() || stands_out(goal);
@@ -103,17 +110,16 @@ fn details(status: &Status, now: Millis, whole: &dyn Fn(&str) -> String) -> Vec<
     let told = |one: &HealthCode| {
         wrapped(&format!("  {}: {}", one.code, one.sentence), WIDTH, "    ") + "\n" + &remedy(one)
     };
-    let note = |note: &String| format!("NOTE{}\n", wrapped(&format!("        {note}"), WIDTH - 4, "    "));
     vec![
         goals.into_iter().map(|one| goal(status, one, now)).collect(),
         tips(status, whole),
         status.fileservers.iter().filter_map(fleet::away).map(|one| line(&one)).collect(),
         status.drains.iter().filter_map(fleet::emptied).map(|one| line(&one)).collect(),
         codes(&TOLD).map(told).collect(),
-        brakes.map(|one| line(&one)).collect(),
+        brakes.map(|one| labelled("BRAKE", &one)).collect(),
         codes(&["GOAL_BRAKED"]).map(remedy).collect(),
         status.health.muted.iter().map(|mute| line(&muted(mute, now))).collect(),
-        status.notes.iter().map(note).collect(),
+        status.notes.iter().map(|note| labelled("NOTE", note)).collect(),
         stuck(status.backlog.stuck).into_iter().collect(),
     ]
 }
@@ -180,15 +186,15 @@ fn remedy(one: &HealthCode) -> String {
 fn slowed(pressure: &PressureRow) -> String {
     let PressureRow { name, pace, round_trip_ms, .. } = pressure;
     let answer = round_trip_ms.map_or_else(String::new, |ms| format!(": SQL answers in {ms} ms"));
-    format!("BRAKE       {name} holds dispatch and evaluation at {pace} %{answer}")
+    format!("{name} holds dispatch and evaluation at {pace} %{answer}")
 }
 
 fn held(brake: &BrakeRow) -> String {
     let BrakeRow { name, reason, held, .. } = brake;
     if brake.holds {
-        return format!("BRAKE       {name} holds {}: {reason}", number(*held));
+        return format!("{name} holds {}: {reason}", number(*held));
     }
-    format!("BRAKE       {name} was released by a person: {reason}")
+    format!("{name} was released by a person: {reason}")
 }
 
 /// What a code says is left out: whoever muted it knows.

@@ -27,10 +27,13 @@ pub async fn rows(api: &Api, now: Millis) -> database::Result<Vec<ForecastRow>> 
         let goal = entries.iter().find(|entry| entry.name == name).and_then(|entry| entry.running.as_deref());
         goal.is_none_or(|goal| goal.repair.is_some() && goal.mode == Mode::Repair)
     };
+    let brakes = database::brakes::all(&api.db).await?;
+    // What waits for a person does not go at the rate at which it went.
+    let is_braked = |name: &str| brakes.iter().any(|brake| brake.holds && brake.goal() == Some(name));
     let mut rows = Vec::new();
     for (goal, looks) in goals.into_iter().filter(|(goal, _)| is_repaired(goal)) {
         let binds = course::mostly_waits(&api.db, &goal).await?.and_then(|why| limit(&why));
-        let mut told = forecast(&looks, now, every(&looks));
+        let mut told = forecast(&looks, now, every(&looks)).filter(|_| !is_braked(&goal));
         if told.is_some() && looks.last().is_some_and(|last| last.left <= FEW) {
             let filter = BacklogFilter { goal: Some(goal.clone()), ..BacklogFilter::default() };
             let open = backlog::list(&api.db, &filter, None, FEW).await?;

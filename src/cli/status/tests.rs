@@ -179,7 +179,10 @@ fn a_brake_is_shown_with_what_it_holds_and_saw() {
         approved: None,
         held: 120,
     };
-    assert_eq!(held(&brake), "BRAKE       goal:a holds 120: 120 unexplained findings");
+    let long = BrakeRow { reason: format!("{}its end", "much ".repeat(20)), ..brake.clone() };
+    let text = render(&Status { brakes: vec![brake.clone(), long], ..status() }, 0);
+    assert!(text.contains("\nBRAKE       goal:a holds 120: 120 unexplained findings\n"), "{text}");
+    assert!(text.contains("its end"), "{text}");
     let approved = BrakeRow { holds: false, approved: Some(1), ..brake };
     assert!(held(&approved).contains("released by a person"));
 }
@@ -187,10 +190,7 @@ fn a_brake_is_shown_with_what_it_holds_and_saw() {
 #[test]
 fn a_slow_database_is_shown_by_its_brake_and_one_that_is_away_by_its_code() {
     let pressure = PressureRow { name: "sql".into(), pace: 12, round_trip_ms: Some(212), lag_ms: 0 };
-    assert_eq!(
-        slowed(&pressure),
-        "BRAKE       sql holds dispatch and evaluation at 12 %: SQL answers in 212 ms"
-    );
+    assert_eq!(slowed(&pressure), "sql holds dispatch and evaluation at 12 %: SQL answers in 212 ms");
     let code =
         |code: &str| HealthCode { code: code.into(), sentence: "it is so".into(), hint: "mend it".into() };
     let health = HealthReport {

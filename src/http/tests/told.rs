@@ -72,6 +72,27 @@ fn raises(status: &Value, code: &str) -> bool {
 }
 
 #[tokio::test]
+async fn no_end_is_foretold_of_a_goal_that_waits_for_approval() {
+    for fixture in fixtures().await {
+        let (path, engine) = (Path::new("goals/everything-is-wrong.sql"), fixture.api.source.engine());
+        let goal = Goal::parse(path, ALL, engine).unwrap();
+        for left in [300, 250, 200] {
+            merge(&fixture, &goal, left).await;
+        }
+        let foretold = async || {
+            let rows = crate::http::forecasts::rows(&fixture.api, fixture.api.db.now().await.unwrap()).await;
+            rows.unwrap()[0].seconds
+        };
+        assert_eq!(foretold().await, None);
+        brakes::approve(&fixture.api.db, &[format!("goal:{}", goal.name)], "local", "it is so")
+            .await
+            .unwrap();
+        assert!(foretold().await.is_some());
+        fixture.scratch.close().await;
+    }
+}
+
+#[tokio::test]
 async fn status_and_why_say_what_a_brake_holds_until_a_person_approves_and_the_audit_who_and_why() {
     for fixture in fixtures().await {
         fixture.fleet(3).await;

@@ -76,8 +76,9 @@ async fn cause(
     let explaining = explaining(tx).await?;
     let refilled = refilled(tx).await?;
     let unexplained = unexplained(tx, &explaining, refilled).await?;
-    Ok((unexplained > most)
-        .then(|| format!("{unexplained} unexplained findings of {population} looked at; {most} may start")))
+    Ok((unexplained > most).then(|| {
+        format!("{unexplained} unexplained findings of {population} looked at; more than {most} hold all")
+    }))
 }
 
 async fn counter(tx: &mut Tx, kind: SubjectKind) -> Result<i64> {
@@ -160,7 +161,7 @@ async fn removals(tx: &mut Tx, into: &MergeInto, returned: i64) -> Result<Option
     )
     .persistent(false).fetch_one(c).await)
     .doing("counting unexplained removals")?;
-    Ok((unexplained > most).then(|| format!("{unexplained} unexplained removals; {most} may start")))
+    Ok((unexplained > most).then(|| format!("{unexplained} unexplained removals; more than {most} hold all")))
 }
 
 /// Holds what could start; what is running goes on.
