@@ -73,6 +73,12 @@ fn repository(text: &mut String, one: &RepositoryShown, why: &Why) {
             moment_or_dash(replica.verified_at, why.now)
         );
     }
+    if one.replicas.iter().any(|replica| replica.left_out.as_deref() == Some("offline")) {
+        text.push_str(
+            "  a copy that is offline is shown as it was last seen; it is replaced once its fileserver\n",
+        );
+        text.push_str("  was away for longer than fleet.grace, and sooner where one good copy is left\n");
+    }
     for flag in &why.flags {
         let since = moment(flag.since, why.now);
         let _ = writeln!(text, "  inventory of {}: {} since {since}", flag.fileserver, flag.found);

@@ -69,7 +69,8 @@ pub async fn evacuate(api: &Api, who: &Operator, ask: &Evacuate) -> Result<Chang
         Problem::unsafe_now(format!("{names} cannot be emptied: {why}"))
             .hint("add fileservers or disks, or let others serve again; nothing was changed")
     })?;
-    let sums = format!("{} to be placed, {} can be", show_size(proven.needed), show_size(proven.placeable));
+    // Not how much could be: each rack is reckoned to take one copy at most, and that reads as if disks were full.
+    let sums = format!("{} to be placed, and there is room for it", show_size(proven.needed));
     if ask.dry_run {
         let mut message = format!("{names} would be emptied: {sums}");
         for one in &asked {

@@ -322,7 +322,7 @@ async fn an_evacuation_is_proven_first_and_refused_with_the_sums() {
     let (_, dry) = fixture.ask("POST", "/api/v1/drains", evacuate(true)).await;
     assert_eq!(
         (&dry["changed"], &dry["message"]),
-        (&json!(false), &json!("fs-1 would be emptied: 10 B to be placed, 30 B can be"))
+        (&json!(false), &json!("fs-1 would be emptied: 10 B to be placed, and there is room for it"))
     );
     let (_, none) = fixture.ask("GET", "/api/v1/drains", None).await;
     assert_eq!(none, json!({ "drains": [] }));
