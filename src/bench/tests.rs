@@ -2,6 +2,7 @@
 
 use super::*;
 
+mod behind;
 mod kept;
 mod plans;
 mod rechecks;

@@ -114,14 +114,18 @@ pub async fn any_short(db: &Database, goal: &str, lately: Millis) -> Result<bool
 /// # Errors
 /// When the engine fails.
 pub async fn page(db: &Database, after: &str, limit: i64, behind_only: bool) -> Result<Vec<Repository>> {
+    if behind_only && let Some(page) = behind_nearby(db, after, limit).await? {
+        return Ok(page);
+    }
     let text = if behind_only {
+        // The plus keeps SQLite from looking up each repository's copy on each fileserver.
         db.engine().text(
             "/* repositories::page_behind, sqlite */ SELECT p.id, p.name, p.object_format, p.bytes, p.wanted, p.seats, \
                     p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, p.write_lock_until, p.removed_at \
                FROM repositories p \
               WHERE p.name > $1 AND p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM findings) \
                 AND p.wanted > (SELECT count(*) FROM replicas r \
-                     WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync AND r.fileserver_id IN \
+                     WHERE r.repository_id = p.id AND r.state = 'live' AND r.in_sync AND +r.fileserver_id IN \
                            (SELECT id FROM fileservers WHERE counts AND health <> 'offline' AND empty_since IS NULL)) \
               ORDER BY p.name LIMIT $2",
             "/* repositories::page_behind, postgres */ SELECT p.id, p.name, p.object_format, p.bytes, p.wanted, p.seats, \
@@ -148,6 +152,27 @@ pub async fn page(db: &Database, after: &str, limit: i64, behind_only: bool) -> 
         on!(db, p => sqlx::query_as(text).bind(after).bind(limit).fetch_all(p).await)
             .doing("listing repositories")?;
     rows::all(rows)
+}
+
+/// A full page of those that are behind, if the next names give one. Where very many are, that spares counting the copies
+/// of all of them: PostgreSQL knows how many there are and chooses so by itself.
+async fn behind_nearby(db: &Database, after: &str, limit: i64) -> Result<Option<Vec<Repository>>> {
+    if db.engine() != super::Engine::Sqlite {
+        return Ok(None);
+    }
+    let rows: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
+        "/* repositories::behind_nearby, sqlite */ SELECT n.id, n.name, n.object_format, n.bytes, n.wanted, n.seats, \
+                n.version, n.checksum, n.checksum_key, n.push_epoch, n.repair_epoch, n.write_lock_until, n.removed_at \
+           FROM (SELECT * FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT 10 * $2) n \
+          WHERE EXISTS (SELECT 1 FROM findings f WHERE f.repository_id = n.id) \
+            AND n.wanted > (SELECT count(*) FROM replicas r \
+                 WHERE r.repository_id = n.id AND r.state = 'live' AND r.in_sync AND +r.fileserver_id IN \
+                       (SELECT id FROM fileservers WHERE counts AND health <> 'offline' AND empty_since IS NULL)) \
+          ORDER BY n.name LIMIT $2",
+    )
+    .bind(after).bind(limit).fetch_all(p).await)
+    .doing("listing repositories")?;
+    (i64::try_from(rows.len()) == Ok(limit)).then(|| rows::all(rows)).transpose()
 }
 
 /// All replica rows of these repositories.
