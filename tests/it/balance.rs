@@ -86,6 +86,16 @@ impl Tables {
         )
     }
 
+    /// Evaluations in a row that found nothing to move since a copy last came or went. It goes on to a point less than is
+    /// promised, so a moment between two moves may look like the end.
+    fn met_since_the_last_move(&self) -> i64 {
+        self.number(
+            "SELECT count(*) FROM evaluations WHERE goal = 'disks-balance' AND error IS NULL
+                AND began_at > (SELECT max(finished_at) FROM attempt_history WHERE step IN ('move', 'remove'))
+                AND id > (SELECT max(id) FROM evaluations WHERE goal = 'disks-balance' AND findings > 0)",
+        )
+    }
+
     fn holds_the_rules(&self) {
         assert!(self.fewest_copies() >= 3, "never fewer verified copies");
         assert!(self.fewest_racks() >= 3, "no rack rule is broken");
@@ -93,7 +103,7 @@ impl Tables {
 }
 
 #[test]
-#[ignore = "disks of this size do not always end within eight points: run it by name"]
+#[ignore = "it takes minutes, and disks of the small size do not always end within eight points: run it by name"]
 fn a_new_fileserver_fills_by_itself_and_then_nothing_moves() {
     let (directory, size) = (tempfile::tempdir().expect("a directory"), size());
     let engine = Engine::sqlite(directory.path());
@@ -129,7 +139,7 @@ fn a_new_fileserver_fills_by_itself_and_then_nothing_moves() {
             (tables.spread(), tables.number("SELECT count(*) FROM replicas WHERE state <> 'live'"));
         let moving = tables.number("SELECT count(*) FROM attempts WHERE step = 'move'");
         let said = format!("{spread} hundredths apart, {leaving} not live, {moving} moving");
-        if spread <= 800 && leaving == 0 && moving == 0 {
+        if spread <= 800 && leaving == 0 && moving == 0 && tables.met_since_the_last_move() >= 3 {
             Ok(())
         } else {
             Err(format!("{said}\n{}", fleet.said()))
