@@ -7,7 +7,7 @@ use crate::model::operator::OperatorRole;
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::handler::Handler;
-use axum::middleware::from_fn_with_state;
+use axum::middleware::{from_fn, from_fn_with_state};
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 /// One route, as people are told of it.
@@ -108,8 +108,8 @@ impl Routes {
     }
 
     fn add(mut self, route: Route, handler: MethodRouter<Api>) -> Self {
-        self.router =
-            self.router.route(route.path, handler.route_layer(from_fn_with_state(route.needs, access::may)));
+        let handler = handler.route_layer(from_fn_with_state(route.needs, access::may));
+        self.router = self.router.route(route.path, handler.route_layer(from_fn(access::form::typed)));
         self.all.push(route);
         self
     }

@@ -37,8 +37,8 @@ fn whatever_the_document_allows_is_answered_as_it_says() {
         .args(["run", &format!("{}/api/openapi.json", url(&up))])
         .args(["--header", &format!("Authorization: Bearer {}", token.trim())])
         .args(["--checks", CHECKS, "--phases", "coverage,fuzzing", "--max-examples", "20", "--no-shrink"])
-        // It would withdraw its own token.
-        .args(["--exclude-path-regex", "revoke", "--continue-on-failure", "--max-time", &seconds])
+        // It would withdraw its own token; and 503 is what /healthz is to say of a fleet that was treated so.
+        .args(["--exclude-path-regex", "revoke|healthz", "--continue-on-failure", "--max-time", &seconds])
         .output()
         .expect("schemathesis runs");
     let said = String::from_utf8_lossy(&output.stdout);

@@ -6,12 +6,17 @@ use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, Method, Uri, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse as _, Response};
 
 /// The field of a form that holds its visitor's token.
 pub const FIELD: &str = "form_token";
 
 /// Largest form.
 const LARGEST: usize = 1 << 20;
+
+/// What programs ask beside the API: nothing is changed there, by any method.
+const ONLY_READ: [&str; 3] = ["/healthz", "/metrics", "/api/openapi.json"];
 
 /// What the forms of whoever holds this secret carry. The secret cannot be found from it.
 #[must_use]
@@ -32,20 +37,39 @@ pub fn is_from_elsewhere(request: &Request) -> bool {
 }
 
 /// Lets a change through that is JSON or plain bytes, which no page of another site can send unasked, or a form that
-/// carries its visitor's token.
+/// carries its visitor's token. Routes of the API see to it themselves, by [`typed`].
 pub(super) async fn checked(request: Request, token: &str) -> Result<Request, Problem> {
-    // Others are no method of any route, and are told so there.
-    if !matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH | Method::DELETE) {
+    let path = request.uri().path();
+    if !changes(&request) || path.starts_with("/api/v1/") || ONLY_READ.contains(&path) {
         return Ok(request);
     }
-    let is_form = !request.uri().path().starts_with("/api/");
-    match kind(request.headers()) {
-        "application/json" | "application/octet-stream" => Ok(request),
-        "application/x-www-form-urlencoded" if is_form => carries(request, token).await,
-        _ => {
-            Err(Problem::bad_request("a request that changes something needs content-type application/json"))
-        }
+    if kind(request.headers()) == "application/x-www-form-urlencoded" {
+        return carries(request, token).await;
     }
+    of_a_program(request)
+}
+
+/// The same for a route of the API, which takes no forms. It is asked once the route is found: a method that a path does
+/// not have is told as that.
+pub async fn typed(request: Request, next: Next) -> Response {
+    match of_a_program(request) {
+        Ok(request) => next.run(request).await,
+        Err(problem) => problem.into_response(),
+    }
+}
+
+fn of_a_program(request: Request) -> Result<Request, Problem> {
+    if !changes(&request)
+        || matches!(kind(request.headers()), "application/json" | "application/octet-stream")
+    {
+        return Ok(request);
+    }
+    Err(Problem::bad_request("a request that changes something needs content-type application/json"))
+}
+
+/// Other methods are those of no route, and are told so there.
+fn changes(request: &Request) -> bool {
+    matches!(*request.method(), Method::POST | Method::PUT | Method::PATCH | Method::DELETE)
 }
 
 /// What a body says it is.

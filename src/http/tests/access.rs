@@ -247,6 +247,11 @@ async fn a_change_that_is_not_json_is_refused() {
     let answer = router(fixture.api.clone()).oneshot(request).await.unwrap();
     assert_eq!(answer.status(), StatusCode::BAD_REQUEST);
     assert!(fixture.nudged.lock().unwrap().is_empty());
+    for (method, path) in [("PUT", "/api/v1/status"), ("POST", "/api/v1/status"), ("POST", "/healthz")] {
+        let request = Request::builder().method(method).uri(path).extension(here());
+        let answer = router(fixture.api.clone()).oneshot(request.body(Body::empty()).unwrap()).await.unwrap();
+        assert_eq!(answer.status(), StatusCode::METHOD_NOT_ALLOWED, "{method}");
+    }
     assert_eq!(fixture.ask("TRACE", "/api/v1/goals", None).await.0, StatusCode::METHOD_NOT_ALLOWED);
     let (status, answer) = fixture.ask("GET", "/api/v1/nonsense", None).await;
     assert_eq!((status, answer["code"].as_str()), (StatusCode::NOT_FOUND, Some("not-found")));
