@@ -161,7 +161,7 @@ async fn behind_nearby(db: &Database, after: &str, limit: i64) -> Result<Option<
         return Ok(None);
     }
     let rows: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
-        "/* repositories::behind_nearby, sqlite */ SELECT n.id, n.name, n.object_format, n.bytes, n.wanted, n.seats, \
+        "/* repositories::behind_nearby */ SELECT n.id, n.name, n.object_format, n.bytes, n.wanted, n.seats, \
                 n.version, n.checksum, n.checksum_key, n.push_epoch, n.repair_epoch, n.write_lock_until, n.removed_at \
            FROM (SELECT * FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT 10 * $2) n \
           WHERE EXISTS (SELECT 1 FROM findings f WHERE f.repository_id = n.id) \
