@@ -128,6 +128,5 @@ mod tests {
         assert_eq!(to_bytes(passed.into_body(), 1 << 20).await.unwrap(), good.as_bytes());
         assert!(form("/goals/pause", format!("form_token={}", token_of(b"another"))).await.is_err());
         assert!(form("/goals/pause", "form_token=".to_owned()).await.is_err());
-        assert!(form("/api/v1/limits/x", good).await.is_err());
     }
 }

@@ -257,3 +257,20 @@ async fn a_change_that_is_not_json_is_refused() {
     assert_eq!((status, answer["code"].as_str()), (StatusCode::NOT_FOUND, Some("not-found")));
     fixture.scratch.close().await;
 }
+
+#[tokio::test]
+async fn no_route_of_the_api_takes_a_form_even_with_its_visitors_token() {
+    let (fixture, v1) = (fixture().await, crate::http::v1::routes());
+    let token = crate::http::access::form::token_of(&fixture.api.checksum_key.secret);
+    let served = router(fixture.api.clone());
+    for route in v1.all().iter().filter(|route| route.method != "GET") {
+        let path = format!("/api/v1{}", route.path.replace(['{', '}', '*'], ""));
+        let request = Request::builder().method(route.method).uri(&path).extension(here());
+        let request = request.header("content-type", "application/x-www-form-urlencoded");
+        let request = request.body(Body::from(format!("reason=x&form_token={token}"))).unwrap();
+        let answer = served.clone().oneshot(request).await.unwrap();
+        assert_eq!(answer.status(), StatusCode::BAD_REQUEST, "{path}");
+        let said = axum::body::to_bytes(answer.into_body(), 1 << 20).await.unwrap();
+        assert!(String::from_utf8_lossy(&said).contains("needs content-type application/json"), "{path}");
+    }
+}
