@@ -211,7 +211,7 @@ pub async fn anything_over(db: &Database) -> Result<(bool, bool)> {
            EXISTS (SELECT 1 FROM attempts a WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL \
                       AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
                             WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $1))) \
-           OR EXISTS (SELECT 1 FROM attempts a JOIN fileservers d ON d.id = a.destination_id \
+           OR EXISTS (SELECT 1 FROM attempts a JOIN fileservers d ON d.id IN (a.source_id, a.destination_id) \
                        WHERE d.health = 'offline' AND a.step <> 'exec')",
     )
     .bind(CLOSED_GRACE_MS).bind(LONGEST_LEASE).fetch_one(p).await)
@@ -260,23 +260,27 @@ async fn try_take_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
     Ok(lost)
 }
 
-/// Cancels queued and running attempts whose finding is closed or whose destination is offline; their workers
-/// notice at the next renewal. A running one may go on for 30 s after its finding closed: it closed, most
+/// Cancels queued and running attempts whose finding is closed or whose source or destination is offline; their
+/// workers notice at the next renewal. A running one may go on for 30 s after its finding closed: it closed, most
 /// likely, because of it. An operator's own program may be about just that: a fileserver that is offline. Returns
 /// how many.
 ///
 /// # Errors
 /// When the engine fails.
 pub async fn cancel_obsolete(db: &Database, limit: i64) -> Result<u64> {
-    let closed = retrying!(cancel(db, limit, Obsolete::Closed).await)?;
-    let away = retrying!(cancel(db, limit, Obsolete::Away).await)?;
-    Ok(closed + away)
+    let mut cancelled = 0;
+    for why in [Obsolete::Closed, Obsolete::Away, Obsolete::SourceAway] {
+        cancelled += retrying!(cancel(db, limit, why).await)?;
+    }
+    Ok(cancelled)
 }
 
 #[derive(Clone, Copy)]
 enum Obsolete {
     Closed,
     Away,
+    /// Its worker cannot tell that from a source that takes long over a checksum, and would wait for minutes.
+    SourceAway,
 }
 
 impl Obsolete {
@@ -303,6 +307,13 @@ impl Obsolete {
                    JOIN fileservers d ON d.id = a.destination_id \
                   WHERE d.health = 'offline' AND a.step <> 'exec' ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
             ),
+            Self::SourceAway => engine.text(
+                "/* attempts::from_away, sqlite */ SELECT a.id FROM attempts a \
+                   JOIN fileservers s ON s.id = a.source_id WHERE s.health = 'offline' ORDER BY a.id LIMIT $1",
+                "/* attempts::from_away, postgres */ SELECT a.id FROM attempts a \
+                   JOIN fileservers s ON s.id = a.source_id WHERE s.health = 'offline' \
+                  ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
+            ),
         }
     }
 
@@ -310,6 +321,7 @@ impl Obsolete {
         match self {
             Self::Closed => "an evaluation no longer returns its finding",
             Self::Away => "its destination does not answer",
+            Self::SourceAway => "its source does not answer",
         }
     }
 }
@@ -322,7 +334,9 @@ async fn cancel(db: &Database, limit: i64, why: Obsolete) -> Result<u64> {
         Obsolete::Closed => {
             within!(&mut tx, c => sqlx::query_scalar(text).bind(limit).bind(CLOSED_GRACE_MS).fetch_all(c).await)
         }
-        Obsolete::Away => within!(&mut tx, c => sqlx::query_scalar(text).bind(limit).fetch_all(c).await),
+        Obsolete::Away | Obsolete::SourceAway => {
+            within!(&mut tx, c => sqlx::query_scalar(text).bind(limit).fetch_all(c).await)
+        }
     };
     let ids = Ids(found.doing(doing)?);
     if ids.0.is_empty() {

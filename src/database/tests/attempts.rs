@@ -333,6 +333,20 @@ on_each_engine! {
         assert_eq!((finding.state, finding.tries), (FindingState::Ready, 0));
     }
 
+    async fn attempts_from_a_fileserver_that_is_offline_are_cancelled_and_others_go_on(db) {
+        let mut admitted = situation(db, 2).await;
+        for ((_, plan), source) in admitted.iter_mut().zip(1..) {
+            plan.source_id = Some(FileserverId(source));
+        }
+        attempts::admit(db, &admitted).await.expect("admitted");
+        let running = claim_one(db).await;
+        make(db, "UPDATE fileservers SET health = 'offline' WHERE id = 1").await;
+        assert_eq!(attempts::anything_over(db).await.expect("asked"), (false, true));
+        assert_eq!(attempts::cancel_obsolete(db, 10).await.expect("cancelled"), 1);
+        let finding = finding(db, &running).await;
+        assert_eq!((finding.state, finding.tries), (FindingState::Ready, 0));
+    }
+
     async fn only_repairs_that_yield_make_way(db) {
         let admitted = situation(db, 1).await;
         attempts::admit(db, &admitted).await.expect("admitted");
