@@ -69,7 +69,7 @@ pub async fn measure(with: &Scratch, repositories: i64, turns: i64) -> anyhow::R
 }
 
 /// As a router does it: opened, voted for by all, committed with the size that it has now.
-async fn push(scratch: &Scratch, repository: RepositoryId) -> anyhow::Result<()> {
+pub(super) async fn push(scratch: &Scratch, repository: RepositoryId) -> anyhow::Result<()> {
     let db = scratch.database();
     let mut rows = repositories::by_ids(db, &[repository]).await?;
     let row = rows.pop().context("a repository of the sample")?;

@@ -4,6 +4,7 @@ use super::*;
 
 mod behind;
 mod kept;
+mod packed;
 mod plans;
 mod rechecks;
 mod turns;

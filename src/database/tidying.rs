@@ -7,7 +7,6 @@ use super::replicas::{Packed, Recorded, guard};
 use super::transaction::{Tx, retrying, within};
 use super::{Database, Doing, Result};
 use crate::model::id::{FileserverId, RepositoryId};
-use sqlx::types::Json;
 
 /// A full check of a copy's objects found nothing: it counts as scrubbed now.
 ///
@@ -140,48 +139,6 @@ async fn try_packed(
     .doing("recording how a copy is packed")?;
     tx.commit().await?;
     Ok(Recorded::Written)
-}
-
-/// What an inventory counted of one copy.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, serde::Serialize)]
-pub struct Counted {
-    /// The repository.
-    pub id: i64,
-    /// Packs.
-    pub packs: i64,
-    /// Loose objects, estimated.
-    pub loose: i64,
-}
-
-/// Takes over what an inventory counted, of those copies alone whose packing begins or ceases to matter: a push adds a
-/// pack each time, and a row that is written for every one of them would cost as much as the push.
-///
-/// # Errors
-/// When the engine fails.
-pub async fn counted(db: &Database, fileserver: FileserverId, counts: &[Counted]) -> Result<u64> {
-    if counts.is_empty() {
-        return Ok(0);
-    }
-    retrying!(try_counted(db, fileserver, counts).await)
-}
-
-async fn try_counted(db: &Database, fileserver: FileserverId, counts: &[Counted]) -> Result<u64> {
-    let mut tx = Tx::begin(db).await?;
-    let text = tx.engine().text(
-        "/* tidying::counted, sqlite */ UPDATE replicas SET packs = c.packs, loose = c.loose \
-          FROM (SELECT value->>'id' AS id, value->>'packs' AS packs, value->>'loose' AS loose FROM json_each($2)) AS c \
-         WHERE replicas.repository_id = c.id AND replicas.fileserver_id = $1 \
-           AND ((replicas.packs > 20) <> (c.packs > 20) OR (replicas.loose > 2000) <> (c.loose > 2000))",
-        "/* tidying::counted, postgres */ UPDATE replicas SET packs = c.packs, loose = c.loose \
-          FROM jsonb_to_recordset($2) AS c (id BIGINT, packs BIGINT, loose BIGINT) \
-         WHERE replicas.repository_id = c.id AND replicas.fileserver_id = $1 \
-           AND ((replicas.packs > 20) <> (c.packs > 20) OR (replicas.loose > 2000) <> (c.loose > 2000))",
-    );
-    let rows = within!(&mut tx, c => sqlx::query(text).bind(fileserver).bind(Json(counts))
-        .execute(c).await.map(|done| done.rows_affected()))
-    .doing("taking over how copies are packed")?;
-    tx.commit().await?;
-    Ok(rows)
 }
 
 /// Says where a copy in state creating comes from.

@@ -191,7 +191,7 @@ fn of_two_pushes_at_once_through_two_routers_one_stands() {
     let rounds = size("TRUED_TEST_ROUNDS", 25);
     let directory = tempfile::tempdir().expect("a directory");
     let engine = Engine::sqlite(directory.path());
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, &packing_often(directory.path()));
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
     fleet.done(&["repo", "import", source.to_str().expect("text")]);
@@ -234,8 +234,21 @@ fn of_two_pushes_at_once_through_two_routers_one_stands() {
         }
     }
     println!("{rounds} rounds, {neither} of them won by neither");
-    fleet.met(60);
+    fleet.met(crate::split::PATIENCE);
     let all: Vec<String> = fleet.copies("thing").iter().map(|copy| references(&copy.path)).collect();
     assert!(all.windows(2).all(|two| two[0] == two[1]), "{all:#?}");
     assert!(all[0].contains(&format!("{tip} refs/heads/shared")), "{}", all[0]);
+    let story = fleet.json(&["why", "thing"]);
+    let attempts = story["attempts"].as_array().expect("attempts");
+    assert!(rounds - neither < 21 || attempts.iter().any(|one| one["repair"] == "repack"), "{story}");
+}
+
+/// Settings under which copies are packed again and again amid the pushes.
+fn packing_often(place: &Path) -> String {
+    let goals = place.join("goals");
+    trued::goal::shipped::write_shipped(&goals).expect("goals are written");
+    let file = goals.join("replicas-packed.sql");
+    let text = std::fs::read_to_string(&file).expect("read");
+    std::fs::write(file, text.replace("rest = 10m", "rest = 15s")).expect("written");
+    SETTINGS.replace("[goals]\n", &format!("[goals]\ndirectory = \"{}\"\n", goals.display()))
 }

@@ -123,9 +123,11 @@ pub(super) async fn next_version(
     );
     within!(&mut *tx, c => sqlx::query(text).bind(push.repository).bind(equal).execute(c).await.map(drop))
         .doing(doing)?;
-    // Who is still in sync is equal.
+    // Who is still in sync is equal. A push adds a pack, and more than twenty ask for packing. They are added 21 at a time:
+    // an index looks at their number, and a row in which it changes is entered anew into all indexes.
     within!(tx, c => sqlx::query(
         "/* pushes::in_step */ UPDATE replicas SET version = $2, checksum = $3, checksum_key = $4, \
+           packs = packs + CASE WHEN CAST($2 AS BIGINT) % 21 = 0 THEN 21 ELSE 0 END, \
            bytes = CASE WHEN $5 > 0 THEN $5 ELSE bytes END \
           WHERE repository_id = $1 AND state <> 'creating' AND in_sync",
     )
