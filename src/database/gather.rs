@@ -10,7 +10,7 @@ use std::sync::{Mutex, PoisonError};
 use tokio::sync::oneshot;
 
 /// Written by one statement at most.
-const MOST: usize = 128;
+const MOST: usize = 256;
 
 /// What waits to be written: each with whom to tell.
 pub(crate) struct Gather<T, R> {
@@ -38,6 +38,8 @@ impl<T, R> Gather<T, R> {
             answer = &mut told => return answer.ok(),
             turn = self.turn.lock() => turn,
         };
+        // Those who were woken together with this one have not had their turn yet.
+        tokio::task::yield_now().await;
         loop {
             match told.try_recv() {
                 Err(oneshot::error::TryRecvError::Empty) => {}
@@ -88,13 +90,7 @@ mod tests {
         let (gather, statements) = (Gather::default(), AtomicUsize::new(0));
         let write = |one| gather.write(one, |many| double(&statements, many));
         assert_eq!(write(0).await, Some(0));
-        assert_eq!(
-            tokio::join!(write(0), write(1), write(2)),
-            (Some(0), Some(2), Some(4)),
-            "the first went ahead"
-        );
-        let (_, one, none) = tokio::join!(write(5), write(1), write(0));
-        assert_eq!((one, none), (None, None));
+        assert_eq!(tokio::join!(write(5), write(1), write(0)), (None, None, None));
         assert_eq!(write(3).await, Some(6));
     }
 

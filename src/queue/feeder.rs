@@ -22,7 +22,7 @@ use tokio_util::task::TaskTracker;
 
 /// As many attempts are claimed at once, where so many places are free: a claim is six round trips and a commit, however
 /// few it brings.
-const BATCH: usize = 64;
+const BATCH: usize = 256;
 
 /// The longest wait after claims that failed one after the other: a database that is back is worked with soon.
 const LONGEST_WAIT: Duration = Duration::from_secs(4);
