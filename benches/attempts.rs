@@ -27,7 +27,8 @@ fn main() -> anyhow::Result<()> {
         }
         let backlogs = if numbers.len() > 1 { numbers[1..].to_vec() } else { vec![1_000, 350_000] };
         for open in backlogs {
-            let ask = attempts::Ask { open, length, redis: redis.clone() };
+            let ask =
+                attempts::Ask { open, length, concurrency: attempts::CONCURRENCY, redis: redis.clone() };
             let cost = attempts::measure(Scratch::postgres(&url).await?.database(), &ask).await?;
             println!("{}", serde_json::to_string_pretty(&cost)?);
         }

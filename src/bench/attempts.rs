@@ -1,6 +1,6 @@
 //! What an attempt costs that does nothing: dispatched, reminded of, claimed, rechecked, done, recorded.
 //!
-//! The dispatch loop and the queue are the real ones, with the limits of repairs lifted; two workers of 64 attempts have
+//! The dispatch loop and the queue are the real ones, with the limits of repairs lifted; two workers have
 //! a handler that asks a shipped goal about the subject, as workers do, and writes the ending. The backlog is kept full.
 
 use super::agents::{self, Manner};
@@ -23,9 +23,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Workers, and attempts that each does at once.
+/// Workers that share the work.
 const WORKERS: usize = 2;
-const CONCURRENCY: usize = 64;
+/// Attempts that each does at once unless told otherwise. With more, no more were done in a second.
+pub const CONCURRENCY: u16 = 64;
 /// Attempts that end before measuring begins, and the longest time to wait for them.
 const WARM: i64 = 100;
 const WARMING: Duration = Duration::from_mins(1);
@@ -46,6 +47,8 @@ pub struct Ask {
     pub open: i64,
     /// For so long.
     pub length: Duration,
+    /// Attempts that each worker does at once.
+    pub concurrency: u16,
     /// A Redis that carries reminders; none: they stay in the process.
     pub redis: Option<String>,
 }
@@ -104,7 +107,7 @@ async fn begin(
     for number in 0..WORKERS {
         let workers = Workers {
             name: format!("bench-{number}"),
-            concurrency: CONCURRENCY,
+            concurrency: ask.concurrency.into(),
             lease_ms: 60_000,
             steps: Step::ALL.to_vec(),
             sweep: Duration::from_secs(1),

@@ -46,11 +46,11 @@ pub async fn run(global: &Global, ask: BenchCommand) -> anyhow::Result<Exit> {
             }
             output::answer(global.output, &json!({ "dispatch": costs }), || of_rounds(&costs))?;
         }
-        BenchVerb::Attempts { open, length, redis, database } => {
+        BenchVerb::Attempts { open, length, concurrency, redis, database } => {
             let (mut costs, length) = (Vec::new(), time(&length)?);
             for open in open {
                 let scratch = beside(global, &database).await?;
-                let ask = attempts::Ask { open, length, redis: redis.clone() };
+                let ask = attempts::Ask { open, length, concurrency, redis: redis.clone() };
                 costs.push(attempts::measure(scratch.database(), &ask).await?);
             }
             output::answer(global.output, &json!({ "attempts": costs }), || of_attempts(&costs))?;

@@ -75,6 +75,9 @@ pub enum BenchVerb {
         /// How long each is measured.
         #[arg(long = "for", default_value = "20s", value_parser = checked_duration, value_name = "DURATION")]
         length: String,
+        /// Attempts that each of the two workers does at once.
+        #[arg(long, default_value_t = crate::bench::attempts::CONCURRENCY, value_parser = clap::value_parser!(u16).range(1..=256), value_name = "N")]
+        concurrency: u16,
         /// A Redis that carries reminders; without it they stay in the process.
         #[arg(long, value_name = "URL")]
         redis: Option<String>,
