@@ -44,6 +44,9 @@
 -- fill_below (whole hundredths of a percent, so one more: a plan must find every place that
 -- is found here) binds the plan to that. Where nothing may move,
 -- nothing is said, however far apart the disks are: more racks would help, no repair can.
+--
+-- The repository of each replica is asked for by itself. As a join, PostgreSQL believed that few have as many
+-- copies as they want, and began by reading all 38 million.
 WITH level AS MATERIALIZED (
   SELECT f.id, f.rack_id, f.capacity, 1.0 * (f.disk_used + w.arriving + w.landed - w.leaving) / f.capacity AS fill
     FROM fileservers f JOIN fileserver_flows w ON w.fileserver_id = f.id
@@ -84,30 +87,34 @@ WITH level AS MATERIALIZED (
             FROM (SELECT (SELECT max(id) FROM repositories) + 1 AS ids,
                          (SELECT value FROM counters WHERE name = 'replicas') AS replicas,
                          (SELECT value FROM counters WHERE name = 'fileservers') AS fileservers) i) m
-), movable AS (
-  SELECT r.repository_id, r.fileserver_id, f.fill, f.emptiest, f.below, f.gives, p.bytes,
-         row_number() OVER (PARTITION BY r.fileserver_id ORDER BY p.bytes DESC, r.repository_id) AS place,
-         sum(p.bytes) OVER (PARTITION BY r.fileserver_id ORDER BY p.bytes DESC, r.repository_id) AS so_far
+), looked_at AS MATERIALIZED (
+  SELECT r.repository_id, r.fileserver_id,
+         (SELECT p.bytes FROM repositories p
+           WHERE p.id = r.repository_id AND p.removed_at IS NULL AND p.replica_count = p.wanted
+             AND NOT EXISTS (SELECT 1 FROM replicas o
+                              WHERE o.repository_id = p.id AND (o.state <> 'live' OR NOT o.in_sync))) AS bytes
     FROM full_ones f
     CROSS JOIN point t
     CROSS JOIN (SELECT 0 AS round UNION ALL SELECT 1) s
     JOIN replicas r ON r.fileserver_id = f.id AND r.repository_id >= t.low - s.round * t.ids
                    AND r.repository_id < t.low + t.width - s.round * t.ids
-    JOIN repositories p ON p.id = r.repository_id
-   WHERE r.state = 'live' AND r.in_sync AND p.removed_at IS NULL
-     AND p.replica_count = p.wanted AND p.bytes < f.largest
-     AND NOT EXISTS (SELECT 1 FROM replicas o WHERE o.repository_id = p.id AND (o.state <> 'live' OR NOT o.in_sync))
-     AND NOT EXISTS (SELECT 1 FROM attempts a WHERE a.repository_id = p.id AND a.goal = 'disks-balance')
+), movable AS (
+  SELECT c.repository_id, c.fileserver_id, f.fill, f.emptiest, f.below, f.gives, c.bytes,
+         row_number() OVER (PARTITION BY c.fileserver_id ORDER BY c.bytes DESC, c.repository_id) AS place,
+         sum(c.bytes) OVER (PARTITION BY c.fileserver_id ORDER BY c.bytes DESC, c.repository_id) AS so_far
+    FROM looked_at c JOIN full_ones f ON f.id = c.fileserver_id
+   WHERE c.bytes < f.largest
+     AND NOT EXISTS (SELECT 1 FROM attempts a WHERE a.repository_id = c.repository_id AND a.goal = 'disks-balance')
      AND NOT EXISTS (SELECT 1 FROM attempt_history h
-                      WHERE h.repository_id = r.repository_id AND h.destination_id = r.fileserver_id AND h.step = 'move'
+                      WHERE h.repository_id = c.repository_id AND h.destination_id = c.fileserver_id AND h.step = 'move'
                         AND h.outcome = 'succeeded' AND h.finished_at > :now - :quiet)
      AND EXISTS (SELECT 1 FROM level g
-                  WHERE g.fill + 1.0 * p.bytes / g.capacity < f.below
-                    AND NOT EXISTS (SELECT 1 FROM replicas o WHERE o.repository_id = p.id AND o.fileserver_id = g.id)
+                  WHERE g.fill + 1.0 * c.bytes / g.capacity < f.below
+                    AND NOT EXISTS (SELECT 1 FROM replicas o WHERE o.repository_id = c.repository_id AND o.fileserver_id = g.id)
                     AND (SELECT count(*) FROM replicas o JOIN fileservers h ON h.id = o.fileserver_id
-                          WHERE o.repository_id = p.id AND o.fileserver_id <> f.id AND h.counts AND h.rack_id = g.rack_id)
+                          WHERE o.repository_id = c.repository_id AND o.fileserver_id <> f.id AND h.counts AND h.rack_id = g.rack_id)
                      <= (SELECT count(*) FROM replicas o JOIN fileservers h ON h.id = o.fileserver_id
-                          WHERE o.repository_id = p.id AND o.fileserver_id <> f.id AND h.counts AND h.rack_id = f.rack_id))
+                          WHERE o.repository_id = c.repository_id AND o.fileserver_id <> f.id AND h.counts AND h.rack_id = f.rack_id))
 )
 SELECT repository_id, fileserver_id, 20 AS priority,
        CAST(CAST(100 * fill AS BIGINT) AS TEXT) || '% full, the emptiest ' || CAST(CAST(100 * emptiest AS BIGINT) AS TEXT) || '%' AS reason,
