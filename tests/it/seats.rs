@@ -92,8 +92,8 @@ fn a_mirror_of_many_references_is_pushed_as_one() {
     let up = Up::start(&["--fileservers", "3"]);
     let source = many_references(&up.sources(), "many", count);
     up.done(&["repo", "create", "mirrored"]);
-    // Git looks each name up among all of them before it sends the first: at 50,000 that takes it a minute or two.
-    let within = secs(120 + u64::try_from(count).expect("a number") / 100);
+    // Git looks each name up among all of them before it sends the first: 4.5 s for 3,000, some twenty minutes for 50,000.
+    let within = secs(120 + u64::try_from(count * count).expect("a number") / 500_000);
     let url = clone_url(&up, "mirrored");
     let output = again(|| client_by(Path::new("git"), within, &source, &["push", "-q", "--mirror", &url]));
     assert!(output.status.success(), "{}", said(&output));
