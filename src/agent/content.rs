@@ -30,6 +30,7 @@ mod staging;
 mod verify;
 
 pub use self::foreign::{Foreign, foreign, listed};
+pub use self::manifest::Holder;
 pub use self::push::{
     Ingested, Prepared, Unread, has_loose, ingest, mend, pack_loose, prepare, pushes_that_broke_off,
     severities,
@@ -227,8 +228,8 @@ pub async fn references(store: &Store, id: RepositoryId) -> Result<Vec<u8>, Refu
 ///
 /// # Errors
 /// `NotFound`.
-pub async fn hold(store: &Store, id: RepositoryId) -> Result<Manifest, Refusal> {
-    manifest::hold(store, id).await
+pub async fn hold(store: &Store, id: RepositoryId, holder: Holder) -> Result<Manifest, Refusal> {
+    manifest::hold(store, id, holder).await
 }
 
 /// Opens one file of a manifest; anything that is not on the list is `NotFound`.
@@ -256,6 +257,12 @@ pub fn renew(store: &Store, id: RepositoryId, now: Millis) -> Option<Millis> {
 #[allow(clippy::unused_async, reason = "holds lie in memory today; callers need not know")]
 pub async fn release(store: &Store, id: RepositoryId, hold: &str) -> Result<(), Refusal> {
     manifest::release(store, id, hold)
+}
+
+/// Ends the holds that were taken under a lower repair epoch, or a lower push epoch, than these. Whoever died amid a
+/// copy gave nothing back, and what is still copied under such an epoch is never counted.
+pub fn release_before(store: &Store, id: RepositoryId, repair: i64, push: i64) {
+    manifest::release_before(store, id, repair, push);
 }
 
 /// Whether a copy is being made from this repository now: nothing of it may be deleted then.

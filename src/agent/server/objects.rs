@@ -46,7 +46,7 @@ pub(super) async fn hold(
 ) -> Result<Json<Manifest>, Answer> {
     let id = repository(&id)?;
     let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    let manifest = content::hold(&agent.store, id).await?;
+    let manifest = content::hold(&agent.store, id, (&admitted.grant).into()).await?;
     agent.admission.remember_hold(&admitted.text, manifest.until, crate::clock::now());
     Ok(Json(manifest))
 }
@@ -304,7 +304,7 @@ mod tests {
         make_repository(&layout.repository(id));
         let git = Git::find(root.path()).unwrap();
         let store = Arc::new(Store::new(layout, git, &enrolment("fleet", "alpha"), None).unwrap());
-        let until = content::hold(&store, id).await.unwrap().until;
+        let until = content::hold(&store, id, content::Holder::Reader).await.unwrap().until;
         // Each piece takes ten minutes.
         let clock = AtomicI64::new(until - 15 * MINUTE);
         let pieces = futures::stream::iter((0..6).map(|_| Ok::<_, std::io::Error>(vec![0_u8; 10])));

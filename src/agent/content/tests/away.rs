@@ -25,7 +25,7 @@ async fn a_copy_that_is_set_aside_is_whole_and_serves_nothing() {
         content::checksum(&two.store, ID).await.unwrap_err().code,
         content::references(&two.store, ID).await.unwrap_err().code,
         content::directory(&two.store, ID).await.unwrap_err().code,
-        content::hold(&two.store, ID).await.unwrap_err().code,
+        content::hold(&two.store, ID, content::Holder::Reader).await.unwrap_err().code,
     ];
     assert_eq!(refused, [RefusalCode::NotFound; 4]);
     let seen = content::verify(&two.store, ID, &work()).await.unwrap();

@@ -37,7 +37,7 @@ async fn a_stream_that_breaks_goes_on_where_it_broke() {
     let answer = two.replicate_from(&one).await.unwrap();
     assert!(one.cuts.load(Ordering::SeqCst) <= 0, "all breaks happened");
     assert_eq!(picture(&two.path()), picture(&origin.path));
-    let files: i64 = content::hold(&one.store, ID).await.unwrap().files.iter().map(|file| file.bytes).sum();
+    let files = bytes_to_copy(&one).await;
     assert_eq!(answer.moved, files, "no byte came twice");
 }
 
@@ -114,6 +114,11 @@ async fn break_off(one: &Fileserver, two: &Fileserver, after: i64) -> std::path:
     two.store.layout.staging().join(format!("{ID}-copy.git"))
 }
 
+async fn bytes_to_copy(source: &Fileserver) -> i64 {
+    let manifest = content::hold(&source.store, ID, content::Holder::Reader).await.unwrap();
+    manifest.files.iter().map(|file| file.bytes).sum()
+}
+
 fn bytes_of_packs(copy: &std::path::Path) -> i64 {
     let files = std::fs::read_dir(copy.join("objects/pack")).unwrap();
     files.map(|file| i64::try_from(file.unwrap().metadata().unwrap().len()).unwrap()).sum()
@@ -128,7 +133,7 @@ async fn a_copy_that_was_broken_off_goes_on_from_what_had_come() {
     let kept = bytes_of_packs(&staging);
     assert!(kept >= 150_000, "{kept}");
     let answer = two.replicate_from(&one).await.unwrap();
-    let files: i64 = content::hold(&one.store, ID).await.unwrap().files.iter().map(|file| file.bytes).sum();
+    let files = bytes_to_copy(&one).await;
     assert_eq!(answer.moved, files - kept, "no byte came twice");
     assert_eq!(picture(&two.path()), picture(&origin.path));
     assert!(two.is_clean());
@@ -211,7 +216,7 @@ async fn nothing_but_object_files_can_be_read_and_holds_are_counted() {
     let (one, _) = pair(&Origin::new(Sha1)).await;
     let now = crate::clock::now();
     assert!(!content::is_held(&one.store, ID, now), "the copy gave its hold back");
-    let manifest = content::hold(&one.store, ID).await.unwrap();
+    let manifest = content::hold(&one.store, ID, content::Holder::Reader).await.unwrap();
     assert!(content::is_held(&one.store, ID, now));
     for file in &manifest.files {
         let (_, size) = content::open_file(&one.store, ID, &file.path).await.unwrap();

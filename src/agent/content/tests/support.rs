@@ -295,7 +295,7 @@ async fn hold(
     headers: HeaderMap,
 ) -> Result<axum::Json<Manifest>, (StatusCode, axum::Json<Refusal>)> {
     allowed(&headers)?;
-    content::hold(&served.store, RepositoryId(id)).await.map(axum::Json).map_err(no)
+    content::hold(&served.store, RepositoryId(id), content::Holder::Reader).await.map(axum::Json).map_err(no)
 }
 
 async fn release(

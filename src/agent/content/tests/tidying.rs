@@ -288,7 +288,7 @@ async fn of_a_copy_that_is_always_read_no_second_whole_pack_is_written() {
 #[tokio::test]
 async fn nothing_is_deleted_while_a_copy_is_being_made() {
     let (_origin, two, _) = scattered().await;
-    let manifest = content::hold(&two.store, ID).await.unwrap();
+    let manifest = content::hold(&two.store, ID, content::Holder::Reader).await.unwrap();
     let done = two.repack().await;
     assert!(done.message.contains("the copy was read all the while"), "{}", done.message);
     for file in &manifest.files {

@@ -206,3 +206,29 @@ async fn a_push_goes_on_beside_repacking_and_nothing_of_it_is_lost() {
     assert!(!world.agent.inventory().await.entries[0].changed);
     world.agent.stop().await;
 }
+
+#[tokio::test]
+async fn what_a_copy_that_broke_off_still_holds_keeps_no_later_packing_from_its_end() {
+    // The push has epoch 3, the packing epoch 7.
+    for (action, epoch, stays) in [
+        (Action::Repair, 6, false),
+        (Action::Repair, 8, true),
+        (Action::Settle, 2, false),
+        (Action::Settle, 3, true),
+    ] {
+        let world = World::new().await;
+        let source = Some(End { name: "alpha".to_owned(), url: String::new() });
+        let copying = Grant { epoch: Some(epoch), source, ..grant(Role::Worker, action, Some(ID), "beta") };
+        let held = world.send(Method::POST, "/v1/repositories/7/hold", &copying, Vec::new()).await;
+        let held: crate::model::wire::Manifest = held.json().await.unwrap();
+        let (ingest, ..) = prepared(&world, 3).await;
+        assert!(world.finish(&ingest, 3, true).await.unwrap().committed);
+        let repair = Grant { epoch: Some(7), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
+        let repacked = world.send(Method::POST, "/v1/repositories/7/repack", &repair, Vec::new()).await;
+        repacked.text().await.unwrap();
+        let path = format!("/v1/repositories/7/hold/{}", held.hold);
+        let released = world.send(Method::DELETE, &path, &copying, Vec::new()).await;
+        assert_eq!(released.status().as_u16(), if stays { 204 } else { 404 }, "{action} under epoch {epoch}");
+        world.agent.stop().await;
+    }
+}
