@@ -31,7 +31,9 @@ pub const CONCURRENCY: u16 = 64;
 const WARM: i64 = 100;
 const WARMING: Duration = Duration::from_mins(1);
 /// Time between two looks at what was done.
-const LOOK: Duration = Duration::from_millis(100);
+const LOOK: Duration = Duration::from_millis(10);
+/// What was repaired is made due again when so many have ended: by the clock, a small backlog would run dry in between.
+const REFILL: i64 = 200;
 
 /// A goal that never runs, since it has no query. Without its file the controller would take it for one that is gone, and
 /// close its findings, which are all that there is to do.
@@ -173,9 +175,14 @@ async fn watch(db: &Database, ask: &Ask, ended: &AtomicI64) -> anyhow::Result<Co
     anyhow::ensure!(done() > 0, "no attempt ended within {WARMING:?}");
     let (meter, commands) = (Meter::begin(db).await?, redis_commands(ask.redis.as_deref()));
     let (began, first) = (Instant::now(), done());
+    let mut refilled = first;
+    sample::again(db).await?;
     while began.elapsed() < ask.length {
         tokio::time::sleep(LOOK).await;
-        sample::again(db).await?;
+        if done() - refilled >= REFILL.min(ask.open / 2) {
+            refilled = done();
+            sample::again(db).await?;
+        }
     }
     let (took, attempts) = (began.elapsed(), done() - first);
     let commands = redis_commands(ask.redis.as_deref()).zip(commands);
