@@ -38,23 +38,28 @@ pub async fn evacuate(global: &Global, ask: Ask) -> anyhow::Result<Exit> {
         output::answer(global.output, &changed, || changed.message.clone())?;
         return Ok(Exit::Done);
     }
+    let whole = |words: &str| command(global, words);
     if !ask.watch {
-        let whole = |words: &str| command(global, words);
         output::answer(global.output, &changed, || begun(&changed.message, &ask.names, &whole))?;
         return Ok(Exit::Done);
     }
-    eprintln!("{}", changed.message);
+    eprintln!("{}\n{}", changed.message, pace(&whole));
     watch(global, &client, &ask.names, until(ask.timeout.as_deref())?).await
 }
 
 /// What was answered, how to see how far it is, and the way back. `whole` makes a command of its words.
 fn begun(message: &str, names: &[String], whole: &dyn Fn(&str) -> String) -> String {
     let watch = whole(&format!("fileserver evacuate {} --watch", names.join(" ")));
-    let mut text = format!("{message}\n`{watch}` shows how far it is");
+    let mut text = format!("{message}\n{}\n`{watch}` shows how far it is", pace(whole));
     for name in names {
         let _ = write!(text, "\n`{}` takes it back", whole(&format!("fileserver serve {name}")));
     }
     text
+}
+
+/// Why nothing may move for minutes.
+fn pace(whole: &dyn Fn(&str) -> String) -> String {
+    format!("each step waits for the goals' next evaluation: `{}` asks at once", whole("goal evaluate"))
 }
 
 fn until(timeout: Option<&str>) -> anyhow::Result<Option<Instant>> {
@@ -323,6 +328,7 @@ mod tests {
         let said = begun("they are being emptied", &names, &|words| format!("trued {words}"));
         insta::assert_snapshot!(said, @r"
         they are being emptied
+        each step waits for the goals' next evaluation: `trued goal evaluate` asks at once
         `trued fileserver evacuate fs-1 fs-2 --watch` shows how far it is
         `trued fileserver serve fs-1` takes it back
         `trued fileserver serve fs-2` takes it back
