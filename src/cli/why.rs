@@ -58,6 +58,10 @@ fn repository(text: &mut String, one: &RepositoryShown, why: &Why) {
         counted(one.seats, "seat"),
         one.version
     );
+    let good = one.replicas.iter().filter(|replica| replica.is_good()).count();
+    if one.removed_at.is_none() && u32::try_from(good).is_ok_and(|good| good < one.wanted) {
+        let _ = writeln!(text, "  good copies now: {good} of {}", one.wanted);
+    }
     if let Some(wait) = &one.pushes_wait {
         let _ = writeln!(text, "  pushes wait: {wait}");
     }

@@ -100,7 +100,8 @@ pub enum RepoVerb {
     },
     /// List repositories.
     List {
-        /// Only those with fewer good copies than wanted; exit code 3 when there are any.
+        /// Only those with fewer good copies than wanted and an open finding; exit code 3 when there are any. A fileserver
+        /// that is offline makes no finding within its grace, unless one good copy is left.
         #[arg(long)]
         behind: bool,
         /// Those that were removed and can be brought back.
