@@ -37,7 +37,7 @@ pub async fn approve(State(api): State<Api>, who: Operator, Json(ask): Json<Appr
         let would = if dead.is_some() {
             "would be asked again, and may look at nothing"
         } else {
-            "would hold no more"
+            "would be approved: the repairs that are held back could start"
         };
         return Ok(Json(Changed { message: format!("{what} {would}"), changed: false }));
     }

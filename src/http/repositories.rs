@@ -218,7 +218,7 @@ pub async fn set_wanted(
     let after = repositories::set_wanted(&db, one.id, ask.wanted).await?;
     let bears = after.seats.saturating_sub(quorum(after.seats));
     let message = format!(
-        "{}: {} {} wanted instead of {}; {}, so pushes stand while {} of them {} away",
+        "{}: {} {} wanted instead of {}; {}, so pushes go through while {} of them {} away",
         one.name,
         copies(after.wanted),
         are(after.wanted),
