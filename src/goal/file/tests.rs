@@ -71,104 +71,91 @@ fn what_is_not_said_has_the_documented_default() {
     assert_eq!(parse_named("a.sql", &repaired).unwrap().brake, Brake::DEFAULT);
 }
 
+/// What is replaced in a good file, by what, and what is said then.
+const MISTAKES: &[(&str, &str, &str)] = &[
+    ("-- timeout:", "-- timout:", ":6:4: unknown key \"timout\"; did you mean \"timeout\"?"),
+    ("-- summary:", "-- description:", ":2:4: unknown key \"description\"; did you mean \"summary\"?"),
+    ("-- goal:", "-- name:", ":1:4: unknown key \"name\"; did you mean \"goal\"?"),
+    ("-- schedule:", "-- cron:", ":5:4: unknown key \"cron\"; did you mean \"schedule\"?"),
+    ("-- param:      age = 7d", "-- age: 7d", "\"age\"; a parameter is written `-- param: age = 7d` (keys"),
+    ("45s", "45", ":6:16: key timeout: \"45\" is not a duration such as 500ms"),
+    ("45s", "0s", "above 0"),
+    (
+        "observe",
+        "observ",
+        ":8:16: key mode: \"observ\" is not one of repair, observe; did you mean \"observe\"?",
+    ),
+    (
+        "replica\n",
+        "replicas\n",
+        ":3:16: key subject: \"replicas\" is not one of repository, replica, fileserver, key",
+    ),
+    ("0 */5 * * * *", "0 0 3 * * 1", "; weekdays are written SUN to SAT: in numbers they mean other days"),
+    ("0 */5 * * * *", "*/5 * * * *", "five fields lack the seconds"),
+    ("-- severity:   high", "-- mode: repair", "key mode stands twice"),
+    (
+        "-- summary:    Every replica was compared.\n",
+        "",
+        "the header has no summary: add a line `-- summary: …`",
+    ),
+    (
+        "-- goal:       replicas-verified\n",
+        "",
+        ":1:4: the header has no goal: begin the file with `-- goal: replicas-verified`",
+    ),
+    ("-- timeout:    45s", "-- timeout 45s", ":6:4: a header line is `-- key: value`"),
+    ("--\n-- Prose", "--\n-- scope: all\n-- Prose", "key scope stands after the header's end"),
+    ("--\n-- Prose", "--\n-- scope: all\n-- Prose", "; line 19, a `--` alone, ended it"),
+    ("-- mode:", "\n-- mode:", "; line 8, which is empty, ended it: remove that line"),
+    ("-- goal: ", "goal: ", ":1:1: this line lacks its `--`: write `-- goal:"),
+    ("-- goal: ", "# goal: ", ":1:1: comments begin with `--`, not #: write `-- goal: "),
+    ("-- mode:  ", "# mode:  ", ":8:1: comments begin with `--`, not #: write `-- mode: "),
+    ("-- mode:  ", "mode:  ", ":8:1: this line lacks its `--`: write `-- mode:"),
+    ("WHERE verified_at < :now - :age\n", "\n-- severity: hihg\n", "key severity stands after the header's"),
+    ("0 */5 * * * *", "0 15 25 * * *", "; hours are 0 to 23, and \"25\" was given"),
+    ("replicas-verified", "replicas-verifed", "must have the name of its file"),
+    ("50 10%", "lots", "is not a count, a share such as 20%, both, or none"),
+    ("population: replicas", "population: replica", "did you mean \"replicas\"?"),
+    (
+        "-- subject:    replica\n",
+        "-- subject:\n",
+        "key subject has no value: write repository, replica, fileserver or key",
+    ),
+    ("recheck:    SELECT", "recheck:    DELETE", ":12:16: recheck: a goal is one SELECT"),
+    (
+        "verified_at < :now - :age\n",
+        "verified_at < :now - :aeg\n",
+        ":12:101: recheck: unknown parameter :aeg (42P02); did you mean :age?",
+    ),
+    (
+        "WHERE repository_id = :repository_id AND verified_at < :now - :age",
+        "WHERE verified_at < :now - :age",
+        ":12:16: recheck: it names no subject, and would say the same of all (42P02); compare with one of",
+    ),
+    ("-- goal: ", "-- Every replica\n-- goal: ", ":1:4: a file begins with its header, `-- goal: NAME`"),
+    ("-- goal: ", "Every replica\n-- goal: ", ":1:1: this line is no comment: a file begins with its header"),
+    (
+        "-- param:      age",
+        "- param:      age",
+        ":13:3: this line lacks its `--`: write `-- param:      age = 7d`",
+    ),
+    (
+        "-- mode:  ",
+        "lint: ignore x y\n-- mode:  ",
+        ":8:1: this line lacks its `--`: write `-- lint: ignore x y`",
+    ),
+    (
+        "\nSELECT repository_id,",
+        "\nSELECT 5000 AS priority, repository_id,",
+        ":21:8: column \"priority\" is 5000",
+    ),
+    ("0 */5 * * * *", "\"0 */5 * * * *\"", "; it is written without quotes"),
+    ("suspects", "suspect", "did you mean \"suspects\"?"),
+];
+
 #[test]
 fn mistakes_name_file_line_column_and_what_is_allowed() {
-    for (from, to, expected) in [
-        ("-- timeout:", "-- timout:", ":6:4: unknown key \"timout\"; did you mean \"timeout\"?"),
-        ("-- summary:", "-- description:", ":2:4: unknown key \"description\"; did you mean \"summary\"?"),
-        ("-- goal:", "-- name:", ":1:4: unknown key \"name\"; did you mean \"goal\"?"),
-        ("-- schedule:", "-- cron:", ":5:4: unknown key \"cron\"; did you mean \"schedule\"?"),
-        (
-            "-- param:      age = 7d",
-            "-- age: 7d",
-            "\"age\"; a parameter is written `-- param: age = 7d` (keys",
-        ),
-        ("45s", "45", ":6:16: key timeout: \"45\" is not a duration such as 500ms"),
-        ("45s", "0s", "above 0"),
-        (
-            "observe",
-            "observ",
-            ":8:16: key mode: \"observ\" is not one of repair, observe; did you mean \"observe\"?",
-        ),
-        (
-            "replica\n",
-            "replicas\n",
-            ":3:16: key subject: \"replicas\" is not one of repository, replica, fileserver, key",
-        ),
-        (
-            "0 */5 * * * *",
-            "0 0 3 * * 1",
-            "; weekdays are written SUN to SAT: in numbers they mean other days",
-        ),
-        ("0 */5 * * * *", "*/5 * * * *", "five fields lack the seconds"),
-        ("-- severity:   high", "-- mode: repair", "key mode stands twice"),
-        (
-            "-- summary:    Every replica was compared.\n",
-            "",
-            "the header has no summary: add a line `-- summary: …`",
-        ),
-        (
-            "-- goal:       replicas-verified\n",
-            "",
-            ":1:4: the header has no goal: begin the file with `-- goal: replicas-verified`",
-        ),
-        ("-- timeout:    45s", "-- timeout 45s", ":6:4: a header line is `-- key: value`"),
-        ("--\n-- Prose", "--\n-- scope: all\n-- Prose", "key scope stands after the header's end"),
-        ("--\n-- Prose", "--\n-- scope: all\n-- Prose", "; line 19, a `--` alone, ended it"),
-        ("-- mode:", "\n-- mode:", "; line 8, which is empty, ended it: remove that line"),
-        ("-- goal: ", "goal: ", ":1:1: this line lacks its `--`: write `-- goal:"),
-        ("-- goal: ", "# goal: ", ":1:1: comments begin with `--`, not #: write `-- goal: "),
-        ("-- mode:  ", "# mode:  ", ":8:1: comments begin with `--`, not #: write `-- mode: "),
-        ("-- mode:  ", "mode:  ", ":8:1: this line lacks its `--`: write `-- mode:"),
-        (
-            "WHERE verified_at < :now - :age\n",
-            "\n-- severity: hihg\n",
-            "key severity stands after the header's",
-        ),
-        ("0 */5 * * * *", "0 15 25 * * *", "; hours are 0 to 23, and \"25\" was given"),
-        ("replicas-verified", "replicas-verifed", "must have the name of its file"),
-        ("50 10%", "lots", "is not a count, a share such as 20%, both, or none"),
-        ("population: replicas", "population: replica", "did you mean \"replicas\"?"),
-        (
-            "-- subject:    replica\n",
-            "-- subject:\n",
-            "key subject has no value: write repository, replica, fileserver or key",
-        ),
-        ("recheck:    SELECT", "recheck:    DELETE", ":12:16: recheck: a goal is one SELECT"),
-        (
-            "verified_at < :now - :age\n",
-            "verified_at < :now - :aeg\n",
-            ":12:101: recheck: unknown parameter :aeg (42P02); did you mean :age?",
-        ),
-        (
-            "WHERE repository_id = :repository_id AND verified_at < :now - :age",
-            "WHERE verified_at < :now - :age",
-            ":12:16: recheck: it names no subject, and would say the same of all (42P02); compare with one of",
-        ),
-        ("-- goal: ", "-- Every replica\n-- goal: ", ":1:4: a file begins with its header, `-- goal: NAME`"),
-        (
-            "-- goal: ",
-            "Every replica\n-- goal: ",
-            ":1:1: this line is no comment: a file begins with its header",
-        ),
-        (
-            "-- param:      age",
-            "- param:      age",
-            ":13:3: this line lacks its `--`: write `-- param:      age = 7d`",
-        ),
-        (
-            "-- mode:  ",
-            "lint: ignore x y\n-- mode:  ",
-            ":8:1: this line lacks its `--`: write `-- lint: ignore x y`",
-        ),
-        (
-            "\nSELECT repository_id,",
-            "\nSELECT 5000 AS priority, repository_id,",
-            ":21:8: column \"priority\" is 5000",
-        ),
-        ("0 */5 * * * *", "\"0 */5 * * * *\"", "; it is written without quotes"),
-        ("suspects", "suspect", "did you mean \"suspects\"?"),
-    ] {
+    for (from, to, expected) in MISTAKES {
         let said = said(from, to);
         assert!(said.starts_with("goals/replicas-verified.sql:") && said.contains(expected), "{said}");
     }
