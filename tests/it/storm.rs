@@ -294,9 +294,9 @@ fn what_was_acknowledged_in_a_storm_stays_and_the_rest_is_all_or_nothing() {
     let routers = (1..=ROUTERS).map(|n| world.fleet.front(n).to_owned()).collect();
     let shore = Shore { here: &here, routers, ledger: Mutex::default(), over: AtomicBool::new(false) };
     let chance = Chance::new(seed);
-    let api = world.fleet.url.clone();
+    let (api, is_long) = (world.fleet.url.clone(), secs(lasting) >= 3 * drains::PATIENCE);
     let (troubles, calm, emptied) = std::thread::scope(|scope| {
-        let emptying = scope.spawn(|| drains::one_after_the_other(&api, "four", &shore.over));
+        let emptying = scope.spawn(|| drains::one_after_the_other(&api, "four", &shore.over, is_long));
         let troubles = std::thread::scope(|scope| {
             for who in 0..CLIENTS {
                 let shore = &shore;
@@ -330,9 +330,9 @@ fn what_was_acknowledged_in_a_storm_stays_and_the_rest_is_all_or_nothing() {
         });
         shore.ledger.lock().expect("no panic").holds(name, &here, &now.expect("it answered"));
     }
-    assert!(emptied > 0 || secs(lasting) < 3 * drains::PATIENCE, "no drain came to its end");
     println!(
         "{troubles} troubles, {emptied} fileservers emptied, {most} evaluations after them; {}",
         shore.ledger.lock().expect("no panic").summary()
     );
+    assert!(emptied > 0 || !is_long, "no drain came to its end");
 }

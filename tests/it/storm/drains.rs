@@ -26,7 +26,10 @@ fn insist(api: &str, words: &[&str], is_good: impl Fn(&Value) -> bool) -> Value 
 /// Empties a fileserver that has a copy of this repository, lets it serve again, and goes on to the next, until the storm
 /// is over. Repairs that troubles break off back off for minutes: a drain that takes longer than [`PATIENCE`] is taken
 /// back, so that there is always one at work. Says how many came to their end.
-pub fn one_after_the_other(api: &str, repository: &str, over: &AtomicBool) -> usize {
+///
+/// No copy goes while its siblings are behind, which in a storm they may be all the time. With `to_its_end` the drain that
+/// is at work when the storm is over is not taken back, and must end.
+pub fn one_after_the_other(api: &str, repository: &str, over: &AtomicBool, to_its_end: bool) -> usize {
     let mut emptied = 0;
     for turn in (0..usize::MAX).take_while(|_| !over.load(Ordering::Relaxed)) {
         let all = copies(&insist(api, &["repo", "show", repository], |_| true));
@@ -34,9 +37,12 @@ pub fn one_after_the_other(api: &str, repository: &str, over: &AtomicBool) -> us
         insist(api, &["fileserver", "evacuate", name, "--reason", "a test"], |_| true);
         let began = Instant::now();
         let shown = insist(api, &["fileserver", "show", name], |shown| {
-            shown["replicas"] == 0 || began.elapsed() > PATIENCE || over.load(Ordering::Relaxed)
+            let given_up =
+                if over.load(Ordering::Relaxed) { !to_its_end } else { began.elapsed() > PATIENCE };
+            shown["replicas"] == 0 || given_up
         });
         if shown["replicas"] == 0 {
+            println!("{name} is empty after {:.0?}; calm: {}", began.elapsed(), over.load(Ordering::Relaxed));
             emptied += 1;
         } else {
             println!(
