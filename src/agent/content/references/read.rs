@@ -158,11 +158,19 @@ fn parse_packed(content: &[u8], format: ObjectFormat) -> Result<Vec<Reference>, 
             _ => list.push(packed_line(line, format)?),
         }
     }
-    // Git searches it as if it were sorted: what is not in its place is lost to it.
+    // Git believes a header that says so, and what is not in its place is then lost to it. Any other file it sorts first.
+    if !claims_order(body) {
+        list.sort_by(|one, next| one.0.cmp(&next.0));
+    }
     if !list.is_sorted_by(|one, next| one.0 < next.0) {
-        return Err("it is not sorted".to_owned());
+        return Err("a name is out of order, or there twice".to_owned());
     }
     Ok(list)
+}
+
+fn claims_order(packed: &[u8]) -> bool {
+    let first = packed.split(|byte| *byte == b'\n').next().unwrap_or_default();
+    first.starts_with(b"#") && first.split(|byte| b": ".contains(byte)).any(|word| word == b"sorted")
 }
 
 fn packed_line(line: &[u8], format: ObjectFormat) -> Result<Reference, String> {

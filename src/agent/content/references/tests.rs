@@ -75,7 +75,7 @@ fn packed_references_that_git_would_misread_are_damage() {
     let place = repository();
     let bad = [
         format!("{ONE} refs/heads/a\n{ONE} refs/heads"),
-        format!("{ONE} refs/heads/b\n{ONE} refs/heads/a\n"),
+        format!("# pack-refs with: peeled sorted \n{ONE} refs/heads/b\n{ONE} refs/heads/a\n"),
         format!("{ONE} refs/heads/a\n{ONE} refs/heads/a\n"),
         format!("{ONE}  refs/heads/a\n"),
         format!("^{ONE}\n"),
@@ -87,5 +87,16 @@ fn packed_references_that_git_would_misread_are_damage() {
         fs::write(place.path().join("packed-refs"), &text).unwrap();
         let refusal = read(&place).unwrap_err();
         assert_eq!(refusal.code, crate::model::wire::RefusalCode::Damaged, "{text:?}");
+    }
+}
+
+#[test]
+fn packed_references_that_claim_no_order_are_read_in_any() {
+    let place = repository();
+    for header in ["", "# pack-refs with: peeled fully-peeled \n"] {
+        let text = format!("{header}{ONE} refs/heads/b\n{ONE} refs/heads/a\n");
+        fs::write(place.path().join("packed-refs"), text).unwrap();
+        let expected = format!("HEAD ref:refs/heads/main\n{ONE} refs/heads/a\n{ONE} refs/heads/b\n");
+        assert_eq!(read(&place).unwrap().to_text(), expected.as_bytes());
     }
 }
