@@ -124,7 +124,8 @@ fn the_controller_dies_again_and_again_while_copies_are_damaged() {
             .map(|n| format!("r{n}"))
             .try_for_each(|name| are_whole(&fleet.copies(&name), &sources.join(&name)))
     });
-    fleet.met(60);
+    // Three minutes from the last damage, for both.
+    fleet.met((stormed + secs(180)).saturating_sub(began.elapsed()).as_secs());
     println!("within {stormed:.0?}: {done:?}; all is met after {:.0?}", began.elapsed());
     history::assert_one_at_a_time(&history::attempts(&engine.url));
     for n in 0..40 {
