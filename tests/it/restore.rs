@@ -195,6 +195,8 @@ fn where_every_copy_went_back_a_person_chooses_and_what_the_others_had_is_kept()
         let codes = status["health"]["codes"].as_array().expect("codes");
         if codes.iter().any(|code| code == "NO_COPY") { Ok(()) } else { Err(up.done(&["why", "thing"])) }
     });
+    let story = up.done(&["why", "thing"]);
+    assert!(story.contains("good copies now: 0 of 3"), "{story}");
     let refused = client(&here, &["push", "-q", &clone_url(&up, "thing"), "main:refs/heads/late"]);
     assert!(!refused.status.success(), "nobody knows what it would be pushed to: {}", said(&refused));
     assert_eq!(read(), before, "no majority overwrites anything");
