@@ -1,7 +1,7 @@
 //! A read: one copy after the other until the first byte, then that one's bytes.
 //!
-//! Tries draw on the process's budget of retries, and all of them together on the request's deadline. What a failure
-//! says of a fileserver goes to its view. After the first byte nothing is tried again: a stream that breaks then ends
+//! Tries after a fileserver's trouble draw on the process's budget of retries, and all on the request's deadline. What a
+//! failure says of a fileserver goes to its view. After the first byte nothing is tried again: a stream that breaks then ends
 //! the connection, which git shows as an error.
 
 use super::Settings;
@@ -105,10 +105,12 @@ impl Reads {
         let deadline = Instant::now() + self.settings.deadline;
         let (mut route, mut tries, mut lacking) = (route, 0, None);
         loop {
-            let mut again = false;
+            // Going on from a copy that lacks something is free: else one such copy, or one client who asks for what is
+            // nowhere, would spend what all reads need when a fileserver dies.
+            let (mut again, mut is_retry) = (false, tries > 0);
             let places = self.order(&route);
             for (place, left) in places.iter().zip((0..places.len()).rev()) {
-                if tries > 0 && !self.agents.budget().take() {
+                if std::mem::take(&mut is_retry) && !self.agents.budget().take() {
                     return Err(ReadError::Spent);
                 }
                 let last = left == 0 || replay.as_ref().is_some_and(Replay::is_streamed);
@@ -130,6 +132,7 @@ impl Reads {
                             return Err(give_up(error));
                         }
                         again |= error.class() == Class::Again;
+                        is_retry = error.class() == Class::Again || error.is_the_fileservers();
                         tracing::debug!(
                             repository.id = route.id.0,
                             fileserver.name = place.end.name,

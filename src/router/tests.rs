@@ -12,6 +12,7 @@ use crate::model::fleet::ObjectFormat;
 use crate::model::grant::{Enrolment, GRANT_HEADER, Part, Role};
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::read::Filter;
+use crate::model::wire::{Refusal, RefusalCode};
 use crate::queue::Nudge;
 use crate::shutdown::Shutdown;
 use crate::telemetry::metrics::Metrics;
@@ -27,6 +28,8 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::net::TcpListener;
 
+mod budget;
+
 /// What an agent does with a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Does {
@@ -34,6 +37,7 @@ enum Does {
     Status(u16),
     Hang,
     LacksIt,
+    Refuse(RefusalCode),
     BreakEarly,
     BreakLate,
     Endless,
@@ -65,6 +69,7 @@ async fn answer(State(agent): State<Agent>, request: Request) -> Response {
         Does::Status(status) => StatusCode::from_u16(status).unwrap().into_response(),
         Does::Hang => std::future::pending().await,
         Does::LacksIt => LACKS.into_response(),
+        Does::Refuse(code) => (StatusCode::CONFLICT, axum::Json(Refusal::new(code, "no"))).into_response(),
         Does::BreakEarly => {
             let blocks = [Ok(Bytes::from_static(b"beginning")), broken()];
             Body::from_stream(futures::stream::iter(blocks)).into_response()
