@@ -130,17 +130,20 @@ impl Front {
         };
         let shown = match credentials(headers) {
             Ok(shown) => shown,
-            Err(Unclear::Unreadable) => return Err(self.refused(answers::who_are_you()).into()),
+            Err(Unclear::Unreadable) => return Err(self.refused(access, answers::who_are_you()).into()),
             Err(Unclear::Twice) => {
                 return Err(answers::bad_request("there are two authorizations in the request").into());
             }
         };
         let who = match self.authorizer.may(access, subject, shown.as_ref()).await {
             Verdict::Allowed(who) => who,
-            Verdict::Hidden => return Err(self.refused(answers::not_found()).into()),
-            Verdict::Unknown => return Err(self.refused(answers::who_are_you()).into()),
+            Verdict::Hidden => return Err(self.refused(access, answers::not_found()).into()),
+            // Git asks without a name first, each time: nothing has ended yet.
+            Verdict::Unknown if shown.is_none() => return Err(answers::who_are_you().into()),
+            Verdict::Unknown => return Err(self.refused(access, answers::who_are_you()).into()),
             Verdict::ReadOnly => {
-                return Err(answers::forbidden("you may read this repository, and not push to it").into());
+                let answer = answers::forbidden("you may read this repository, and not push to it");
+                return Err(self.refused(access, answer).into());
             }
             // Nobody is heard out before it is known who he is.
             Verdict::Away => {
@@ -153,7 +156,7 @@ impl Front {
             Ok(None) if access == Access::Write && self.creator.may() => {
                 self.first_push(asked, who, permit, headers).await
             }
-            Ok(None) => Err(self.refused(answers::not_found()).into()),
+            Ok(None) => Err(self.refused(access, answers::not_found()).into()),
             Err(SqlAway) => {
                 Err(Barred::Now("where this repository is cannot be looked up now".to_owned(), permit))
             }
@@ -192,8 +195,8 @@ impl Front {
         }
     }
 
-    fn refused(&self, answer: Response) -> Response {
-        self.metrics.read("refused");
+    fn refused(&self, access: Access, answer: Response) -> Response {
+        self.turned_away(access, "refused");
         answer
     }
 
@@ -281,7 +284,7 @@ impl Front {
 pub async fn handle(State(front): State<Arc<Front>>, request: Request) -> Response {
     let uri = request.uri();
     let Some(asked) = Asked::read(uri.path(), uri.query()) else {
-        return front.refused(answers::not_found());
+        return front.refused(Access::Read, answers::not_found());
     };
     let headers = request.headers();
     if headers.contains_key(header::TRANSFER_ENCODING) && headers.contains_key(header::CONTENT_LENGTH) {

@@ -29,6 +29,7 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 mod budget;
+mod counted;
 
 /// What an agent does with a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -430,18 +431,5 @@ async fn why_a_first_push_makes_no_repository_is_told_where_git_shows_it() {
     let (status, text) = told(request.body(body).send().await.unwrap()).await;
     assert!(status == StatusCode::OK && text.contains("ng refs/heads/main "), "{status} {text}");
     assert!(text.contains("of 3 copies can be made now, 2 must be: try again"), "{text}");
-    all.end().await;
-}
-
-#[tokio::test]
-async fn a_push_that_cannot_be_taken_now_is_counted_among_pushes() {
-    let all =
-        Fixture::start(&[Does::Serve], Authorizer::new(Some(Access::Write), None, None), settings()).await;
-    let (db, away) = (all.scratch.database(), "UPDATE fileservers SET health = 'offline'");
-    crate::database::on_writer!(db, p => sqlx::query(away).execute(p).await.map(drop)).unwrap();
-    assert_eq!(all.get(&REFS.replace("upload", "receive")).await.0, StatusCode::SERVICE_UNAVAILABLE);
-    let text = all.metrics.text().unwrap();
-    assert!(text.contains("trued_pushes_total{outcome=\"unavailable\"} 1"), "{text}");
-    assert!(!text.contains("trued_router_reads_total{"), "{text}");
     all.end().await;
 }

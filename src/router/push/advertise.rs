@@ -56,6 +56,7 @@ async fn show(pushing: &Pushing, repository: RepositoryId, version: u8) -> Answe
         };
         // It would be refused when it has been sent.
         if let Some(why) = view.too_few() {
+            pushing.metrics.quorum_missed();
             let lost = is_lost(pushing, repository).await;
             return Answer::sentence(503, if lost { LOST } else { &why });
         }

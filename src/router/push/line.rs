@@ -178,7 +178,10 @@ async fn turn(
         Opened::Locked(lock) => Turn::Over(Placed::Unavailable(locked(&lock))),
         Opened::Moved => Turn::Again("other pushes to this repository".to_owned()),
         Opened::Busy(ahead) => Turn::Ahead(ahead),
-        Opened::TooFew(few) => Turn::Over(Placed::Unavailable(format!("{few}: try again"))),
+        Opened::TooFew(few) => {
+            pushing.metrics.quorum_missed();
+            Turn::Over(Placed::Unavailable(format!("{few}: try again")))
+        }
     })
 }
 

@@ -86,6 +86,9 @@ impl Intake {
         let needed = quorum(view.repository.seats) as usize;
         let asked = view.takers.iter().map(|place| take(pushing, repository, place, &ask));
         let takers = those_in_time(asked, needed, pushing.settings.patience).await;
+        if takers.len() < needed {
+            pushing.metrics.quorum_missed();
+        }
         let (mut lanes, mut calls) = (Vec::new(), JoinSet::new());
         for taker in &takers {
             let (lane, stream, cut) = lane(taker.place.id);

@@ -56,7 +56,7 @@ async fn receive(pushing: &Arc<Pushing>, pushed: &Pushed, body: ByteStream) -> A
     let mut incoming = Incoming::new(body);
     let heard = match commands::read(&mut incoming, view.repository.object_format, bounds(pushing)).await {
         Ok(heard) => heard,
-        Err(error) => return unreadable(incoming, &error).await,
+        Err(error) => return unreadable(pushing, incoming, &error).await,
     };
     match heard {
         Heard::Probe => Answer::whole(200, TYPE, "0000"),
@@ -75,7 +75,7 @@ pub async fn turn_away(pushing: &Pushing, why: &str, body: ByteStream) -> Answer
         Ok(Heard::Push(asked) | Heard::Refused(asked, _)) => {
             refused(pushing, incoming.rest(), &asked, (UNAVAILABLE, why), begun).await
         }
-        Err(error) => unreadable(incoming, &error).await,
+        Err(error) => unreadable(pushing, incoming, &error).await,
     }
 }
 
@@ -85,7 +85,8 @@ fn bounds(pushing: &Pushing) -> Bounds {
 }
 
 /// What broke off is heard by nobody; who sends what is no push, or reads no report, gets a status.
-async fn unreadable(incoming: Incoming, error: &CommandsError) -> Answer {
+async fn unreadable(pushing: &Pushing, incoming: Incoming, error: &CommandsError) -> Answer {
+    pushing.metrics.turned_away(REFUSED);
     let status = match error {
         CommandsError::TooMuch(_) => 413,
         CommandsError::Malformed(_) | CommandsError::Packets(PacketError::Malformed | PacketError::Cut) => {
@@ -159,6 +160,7 @@ async fn push(
         Ok(bytes) => bytes,
         Err(PourError::Broken(_)) => {
             intake.leave(pushing);
+            pushing.metrics.ended(REFUSED, 0, begun.elapsed());
             return Answer::sentence(400, "the push broke off");
         }
         // Why nobody takes it, the calls say: objects that are not good are refused before their end.
@@ -182,7 +184,10 @@ pub(super) async fn in_the_way(pushing: &Pushing, view: &View) -> Option<String>
         return Some(why.to_owned());
     }
     match pushes::standing(&pushing.database, view.repository.id).await {
-        Ok(standing) => standing.lock.map(|lock| line::locked(&lock)).or_else(|| view.too_few()),
+        Ok(standing) => {
+            let locked = standing.lock.map(|lock| line::locked(&lock));
+            locked.or_else(|| view.too_few().inspect(|_| pushing.metrics.quorum_missed()))
+        }
         Err(error) => {
             tracing::warn!(error = &error as &dyn std::error::Error, "a push could not be routed");
             Some(AWAY.to_owned())
@@ -291,7 +296,10 @@ impl Task {
                 report: Report::unpack_failed(names(&asked), &why),
                 words: Some(why),
             },
-            Err(Unready::Few(why)) => refuse(&asked, UNAVAILABLE, &why),
+            Err(Unready::Few(why)) => {
+                pushing.metrics.quorum_missed();
+                refuse(&asked, UNAVAILABLE, &why)
+            }
             Err(Unready::Gone) => refuse(&asked, REFUSED, GONE),
             Ok(gathered) => {
                 barred.extend(gathered.unfit.clone());

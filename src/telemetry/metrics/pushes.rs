@@ -39,7 +39,7 @@ impl PushMetrics {
             votes: keep("push_votes", "Votes of copies on pushes", to, <_>::default()),
             quorum_missed: keep(
                 "push_quorum_misses",
-                "Pushes on which too few copies agreed, or that too few wrote",
+                "Pushes that too few copies could take, agreed on, or wrote",
                 to,
                 <_>::default(),
             ),
@@ -61,7 +61,7 @@ impl PushMetrics {
         self.seconds.observe(took.as_secs_f64());
     }
 
-    /// A push did not begin: its client was told at once that nobody can push now.
+    /// A push did not begin: its client was told at once that it cannot be taken.
     pub fn turned_away(&self, outcome: &str) {
         self.ended.get_or_create(&ByOutcome { outcome: outcome.to_owned() }).inc();
     }
@@ -71,7 +71,7 @@ impl PushMetrics {
         self.votes.get_or_create(&ByVote { vote: vote.to_owned() }).inc_by(count as u64);
     }
 
-    /// Too few agreed, or wrote it.
+    /// Too few could take it, agreed, or wrote it.
     pub fn quorum_missed(&self) {
         self.quorum_missed.inc();
     }
