@@ -91,6 +91,7 @@ impl Router {
         let names = Arc::new(Names::new(database.clone(), &settings, Arc::clone(&metrics)));
         // There is one router to it: nobody else has set them.
         let _ = pushing.names.set(Arc::clone(&names));
+        let _ = pushing.views.set(Arc::clone(&views));
         let authorizer = Arc::new(authorizer);
         let creator = Creator {
             database: database.clone(),

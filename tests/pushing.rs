@@ -169,6 +169,7 @@ async fn fleet(scratch: Scratch, many: usize) -> Fleet {
         judge: None,
         nudge: Nudge::new(),
         names: OnceLock::new(),
+        views: OnceLock::new(),
         metrics: PushMetrics::default(),
         chance: Arc::new(Chance::new(1)),
         tasks: Shutdown::new(),

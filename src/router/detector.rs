@@ -1,7 +1,7 @@
 //! What one router thinks of one fileserver, from its own traffic: pure.
 //!
 //! Three failures in a row make it offline for this router, one success brings it back. An offline one gets no
-//! requests but heartbeats; one that answers its heartbeat is on probation: it gets one request at a time, and that
+//! reads but heartbeats; one that answers its heartbeat is on probation: it gets one read at a time, and that
 //! one's end decides. So a fileserver that answers status and fails git stays out of the way.
 
 /// As many failures in a row make a fileserver offline.
@@ -12,9 +12,9 @@ pub const FAILURES: u32 = 3;
 pub enum Sight {
     /// It gets requests.
     Online,
-    /// It gets one request at a time, to see.
+    /// It gets one read at a time, to see.
     Probation,
-    /// It gets heartbeats alone.
+    /// It gets heartbeats, and pushes hardly wait for it.
     Offline,
 }
 

@@ -6,9 +6,12 @@
 //! along; after that it is brought to its end whoever listens. What is not known to have ended well is
 //! never reported as `ok`. Who may push is judged by whoever calls this.
 
+use super::detector::{Ended, Sight};
 use super::names::Names;
+use super::views::Views;
 use crate::body::ByteStream;
 use crate::config::PushConfig;
+use crate::database::pushes::Place;
 use crate::database::standing::State;
 use crate::database::{self, Database, repairs, repositories};
 use crate::fleet::Agents;
@@ -131,6 +134,8 @@ pub struct Pushing {
     pub nudge: Nudge,
     /// The names of the router that this belongs to: they forget a repository of which a copy was left behind.
     pub names: OnceLock<Arc<Names>>,
+    /// What that router thinks of fileservers: pushes teach it as reads do.
+    pub views: OnceLock<Arc<Views>>,
     /// What is counted.
     pub metrics: PushMetrics,
     /// Jitter.
@@ -170,6 +175,20 @@ impl Pushing {
                 Some("the database takes no writes: nobody can push now")
             }
             State::Away { .. } => Some(AWAY),
+        }
+    }
+
+    /// Whether this router has given a copy's fileserver up.
+    fn is_offline(&self, place: &Place) -> bool {
+        let now = tokio::time::Instant::now();
+        self.views.get().is_some_and(|views| views.seen(place.id, now).sight == Sight::Offline)
+    }
+
+    /// Notes what came of asking a copy to take a push, and what that says of its fileserver.
+    fn tried(&self, place: &Place, outcome: &str, ended: Ended) {
+        self.metrics.tried(outcome);
+        if let Some(views) = self.views.get() {
+            views.begin(place.id, &place.end).end(ended);
         }
     }
 

@@ -181,7 +181,7 @@ impl Reads {
         body: Option<reqwest::Body>,
         until: Instant,
     ) -> Tried {
-        let mut trying = self.views.begin(place);
+        let mut trying = self.views.begin(place.fileserver, &place.end);
         // A client that breaks off what it streams, or is slow, looks like a fileserver that does not answer.
         let streamed = body.as_ref().is_some_and(|body| body.as_bytes().is_none());
         let within = until.saturating_duration_since(Instant::now());

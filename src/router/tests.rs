@@ -174,6 +174,7 @@ impl Fixture {
             judge: None,
             nudge: Nudge::new(),
             names: OnceLock::new(),
+            views: OnceLock::new(),
             metrics: counted.pushes(),
             chance: Arc::clone(&chance),
             tasks: shutdown.clone(),

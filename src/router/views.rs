@@ -4,7 +4,7 @@
 use super::choose::Seen;
 use super::detector::{Detector, Ended, Sight};
 use crate::database::Database;
-use crate::database::routing::{self, Observed, Place};
+use crate::database::routing::{self, Observed};
 use crate::fleet::Agents;
 use crate::model::chance::Chance;
 use crate::model::grant::End;
@@ -82,23 +82,23 @@ impl Views {
     }
 
     /// A request goes to a fileserver.
-    pub fn begin(self: &Arc<Self>, place: &Place) -> Trying {
+    pub fn begin(self: &Arc<Self>, fileserver: FileserverId, end: &End) -> Trying {
         let mut all = self.lock();
         if all.len() >= MOST {
             all.retain(|_, view| view.running > 0);
         }
-        let view = all.entry(place.fileserver).or_insert_with(|| View {
-            end: place.end.clone(),
+        let view = all.entry(fileserver).or_insert_with(|| View {
+            end: end.clone(),
             detector: Detector::default(),
             running: 0,
             busy_until: None,
             load: None,
             heard: None,
         });
-        view.end = place.end.clone();
+        view.end = end.clone();
         view.running += 1;
         let trial = view.detector.begin();
-        Trying { views: Arc::clone(self), fileserver: place.fileserver, trial, said: false }
+        Trying { views: Arc::clone(self), fileserver, trial, said: false }
     }
 
     /// It said that it is busy.
@@ -263,13 +263,13 @@ mod tests {
     async fn one_that_fails_is_not_spoken_for_before_it_is_given_up() {
         let (views, place) = (views(), place(1, "r1"));
         let told = || views.fresh(Instant::now()).into_iter().map(|one| one.online).collect::<Vec<_>>();
-        views.begin(&place).end(Ended::Well);
+        views.begin(place.fileserver, &place.end).end(Ended::Well);
         assert_eq!(told(), [true]);
         for _ in 1..FAILURES {
-            views.begin(&place).end(Ended::Badly);
+            views.begin(place.fileserver, &place.end).end(Ended::Badly);
             assert!(told().is_empty());
         }
-        views.begin(&place).end(Ended::Badly);
+        views.begin(place.fileserver, &place.end).end(Ended::Badly);
         assert_eq!(told(), [false]);
     }
 
@@ -279,7 +279,7 @@ mod tests {
         let (id, after) = (place.fileserver, |seconds| now + Duration::from_secs(seconds));
         let told = |at| views.fresh(at).into_iter().map(|one| one.online).collect::<Vec<_>>();
         for _ in 0..FAILURES {
-            views.begin(&place).end(Ended::Badly);
+            views.begin(place.fileserver, &place.end).end(Ended::Badly);
         }
         views.beaten(id, None, after(20));
         assert_eq!(told(after(21)), [false], "a heartbeat without an answer speaks against it");

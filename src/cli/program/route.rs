@@ -136,6 +136,7 @@ impl Routing<'_> {
             judge: judge(config, shutdown)?,
             nudge,
             names: OnceLock::new(),
+            views: OnceLock::new(),
             metrics: counted.pushes(),
             chance: Arc::clone(&chance),
             tasks: shutdown.clone(),

@@ -13,6 +13,7 @@ use crate::model::fleet::quorum;
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::RefusalCode;
 use crate::model::wire::push::{Command, IngestRequest, Ready, RefName};
+use crate::router::detector::Ended;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -24,6 +25,9 @@ use tokio::task::JoinSet;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
+
+/// How long one is waited for that this router believes offline, once enough have answered: a belief may be old.
+const BRIEFLY: Duration = Duration::from_millis(100);
 
 /// A copy that takes part.
 #[derive(Debug, Clone)]
@@ -84,8 +88,14 @@ impl Intake {
         let most_bytes = if as_is { 0 } else { i64::try_from(pushing.settings.largest).unwrap_or(0) };
         let ask = IngestRequest { commands: commands.to_vec(), most_bytes, as_is };
         let needed = quorum(view.repository.seats) as usize;
-        let asked = view.takers.iter().map(|place| take(pushing, repository, place, &ask));
-        let takers = those_in_time(asked, needed, pushing.settings.patience).await;
+        let asked = view.takers.iter().map(|place| {
+            let patience = if pushing.is_offline(place) { BRIEFLY } else { pushing.settings.patience };
+            (patience, take(pushing, repository, place, &ask))
+        });
+        let (takers, silent) = those_in_time(asked.collect(), needed).await;
+        for place in silent.into_iter().filter_map(|at| view.takers.get(at)) {
+            pushing.tried(place, "late", Ended::Badly);
+        }
         if takers.len() < needed {
             pushing.metrics.quorum_missed();
         }
@@ -97,7 +107,14 @@ impl Intake {
             lanes.push(lane);
             let sending = async move {
                 let (to, id) = (&taker.place.end, repository);
-                (taker.place.id, pushing.agents.send_pack(to, id, &taker.ingest, stream, &watch).await)
+                let sent = pushing.agents.send_pack(to, id, &taker.ingest, stream, &watch).await;
+                match &sent {
+                    // Not before: an agent that answers, and cannot run git, is not back.
+                    Ok(_) => pushing.tried(&taker.place, "ready", Ended::Well),
+                    // A client that breaks off looks like a fileserver that does.
+                    Err(error) => pushing.tried(&taker.place, error.word(), Ended::Silent),
+                }
+                (taker.place.id, sent)
             };
             calls.spawn(sending.in_current_span());
         }
@@ -149,6 +166,11 @@ impl Intake {
             }
         }
         self.calls.abort_all();
+        let answered = |id| readies.iter().any(|one| one.0 == id) || failed.iter().any(|one| one.0 == id);
+        for taker in self.takers.values().filter(|taker| !answered(taker.place.id)) {
+            // It did answer at first: a disk that is slower than others is not away.
+            pushing.tried(&taker.place, "late", Ended::Silent);
+        }
         for (id, error) in &failed {
             let error = error as &dyn std::error::Error;
             tracing::info!(error, fileserver.id = %id, "a copy does not take part in a push");
@@ -177,25 +199,31 @@ fn watching(quiet: Duration, cancel: CancellationToken) -> Watch {
     Watch { cancel, quiet, progress: watch::channel(None).0 }
 }
 
-/// Those that take it. Once enough do, the rest has so long: one that hangs holds no push up for longer.
+/// Those that take it, and where in `asked` those are that did not answer. Once enough take it, each of the rest has its
+/// patience: one that hangs holds no push up for longer.
 async fn those_in_time<T>(
-    asked: impl Iterator<Item = impl Future<Output = Option<T>>>,
+    asked: Vec<(Duration, impl Future<Output = Option<T>>)>,
     needed: usize,
-    patience: Duration,
-) -> Vec<T> {
-    let mut asked: FuturesUnordered<_> = asked.collect();
-    let (mut takers, mut until) = (Vec::new(), None);
-    loop {
-        let answer = match until {
-            Some(until) => tokio::time::timeout_at(until, asked.next()).await.unwrap_or(None),
-            None => asked.next().await,
+) -> (Vec<T>, Vec<usize>) {
+    let (mut awaited, mut calls) = (BTreeMap::new(), FuturesUnordered::new());
+    for (at, (patience, call)) in asked.into_iter().enumerate() {
+        awaited.insert(at, patience);
+        calls.push(async move { (at, call.await) });
+    }
+    let (mut takers, mut enough): (_, Option<Instant>) = (Vec::new(), None);
+    while let Some(patience) = awaited.values().max().copied() {
+        let answer = match enough {
+            Some(since) => tokio::time::timeout_at(since + patience, calls.next()).await.unwrap_or(None),
+            None => calls.next().await,
         };
-        let Some(answer) = answer else { return takers };
+        let Some((at, answer)) = answer else { break };
+        awaited.remove(&at);
         takers.extend(answer);
-        if until.is_none() && takers.len() >= needed {
-            until = Some(Instant::now() + patience);
+        if takers.len() >= needed {
+            enough.get_or_insert_with(Instant::now);
         }
     }
+    (takers, awaited.into_keys().collect())
 }
 
 async fn take(pushing: &Pushing, id: RepositoryId, place: &Place, ask: &IngestRequest) -> Option<Taker> {
@@ -203,6 +231,8 @@ async fn take(pushing: &Pushing, id: RepositoryId, place: &Place, ask: &IngestRe
     match call {
         Ok(answer) => Some(Taker { place: place.clone(), ingest: answer.ingest, pushed: answer.pushed }),
         Err(error) => {
+            let ended = if error.is_the_fileservers() { Ended::Badly } else { Ended::Silent };
+            pushing.tried(place, error.word(), ended);
             let error = &error as &dyn std::error::Error;
             tracing::info!(error, fileserver.name = place.end.name, "a copy does not take a push");
             None
@@ -348,12 +378,12 @@ mod tests {
             if hangs { std::future::pending().await } else { said }
         };
         let asked = [(false, Some(1)), (true, Some(2)), (false, Some(3))];
-        let asked = asked.into_iter().map(|(hangs, said)| answer(hangs, said));
-        let mut takers = those_in_time(asked, 2, patience).await;
+        let ask = |(hangs, said)| (patience, answer(hangs, said));
+        let (mut takers, late) = those_in_time(Vec::from(asked.map(ask)), 2).await;
         takers.sort_unstable();
-        assert_eq!(takers, [1, 3]);
-        let few = [(false, Some(1)), (false, None)].map(|(hangs, said)| answer(hangs, said));
-        assert_eq!(those_in_time(few.into_iter(), 2, patience).await, [1]);
+        assert_eq!((takers, late), (vec![1, 3], vec![1]));
+        let few = [(false, Some(1)), (false, None)].map(ask);
+        assert_eq!(those_in_time(Vec::from(few), 2).await, (vec![1], vec![]));
     }
 
     #[test]

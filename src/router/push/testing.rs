@@ -189,6 +189,7 @@ pub(crate) fn pushing(database: Database) -> Pushing {
         judge: None,
         nudge: Nudge::new(),
         names: OnceLock::new(),
+        views: OnceLock::new(),
         metrics: PushMetrics::default(),
         chance: Arc::new(Chance::new(1)),
         tasks: Shutdown::new(),

@@ -41,6 +41,7 @@ macro_rules! on_each_engine {
 mod clients;
 mod judged;
 mod remembered;
+mod seen;
 mod settling;
 
 const ALL: &str = "report-status side-band-64k";

@@ -60,7 +60,9 @@ impl View {
     pub(super) async fn references(&self, pushing: &Pushing) -> Option<Shown> {
         let base = self.repository.checksum?;
         let first = usize::try_from(pushing.chance.next() % self.takers.len().max(1) as u64).unwrap_or(0);
-        let mut places = self.takers.iter().cycle().skip(first).take(self.takers.len());
+        let places = self.takers.iter().cycle().skip(first).take(self.takers.len());
+        let (offline, others): (Vec<_>, Vec<_>) = places.partition(|place| pushing.is_offline(place));
+        let mut places = others.into_iter().chain(offline);
         let mut calls = FuturesUnordered::new();
         loop {
             calls.extend(places.next().map(|place| self.ask(pushing, place, base)));

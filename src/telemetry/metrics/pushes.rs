@@ -17,6 +17,7 @@ struct ByVote {
 #[derive(Debug, Clone)]
 pub struct PushMetrics {
     ended: Family<ByOutcome, Counter>,
+    tries: Family<ByOutcome, Counter>,
     votes: Family<ByVote, Counter>,
     quorum_missed: Counter,
     bytes: Counter,
@@ -36,6 +37,12 @@ impl PushMetrics {
     pub fn new(to: &mut Registry) -> Self {
         Self {
             ended: keep("pushes", "Pushes that ended, by how", to, <_>::default()),
+            tries: keep(
+                "push_tries",
+                "Copies that were asked to take a push, by what came of it",
+                to,
+                <_>::default(),
+            ),
             votes: keep("push_votes", "Votes of copies on pushes", to, <_>::default()),
             quorum_missed: keep(
                 "push_quorum_misses",
@@ -64,6 +71,11 @@ impl PushMetrics {
     /// A push did not begin: its client was told at once that it cannot be taken.
     pub fn turned_away(&self, outcome: &str) {
         self.ended.get_or_create(&ByOutcome { outcome: outcome.to_owned() }).inc();
+    }
+
+    /// One copy was asked to take a push's objects: ready, late, or how the call failed.
+    pub fn tried(&self, outcome: &str) {
+        self.tries.get_or_create(&ByOutcome { outcome: outcome.to_owned() }).inc();
     }
 
     /// So many votes were counted, strayed (not of the definitive checksum) or lost (none came).

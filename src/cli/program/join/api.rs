@@ -79,6 +79,7 @@ impl Base {
             judge: None,
             nudge: self.nudge.clone(),
             names: OnceLock::new(),
+            views: OnceLock::new(),
             // An operator's changes are in the audit; the metrics tell of clients' pushes.
             metrics: PushMetrics::default(),
             chance: Arc::clone(&self.chance),
