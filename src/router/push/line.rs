@@ -205,7 +205,16 @@ async fn wait(pushing: &Pushing, id: RepositoryId, ahead: Ahead) -> database::Re
         return Ok((undecided.unwrap_or_else(|| "the push before".to_owned()), Duration::ZERO));
     }
     let began = Instant::now();
+    // Before: the database may be away afterwards, and just then it matters.
+    let repository = database::repositories::by_ids(&pushing.database, &[id]).await?.pop();
     let ended = pushing.settle(id, None).await?;
+    // Whom the settling did not reach is behind now.
+    if ended == Ended::Committed {
+        pushing.nudge.evaluate(Some("replicas-match"));
+        if let Some((names, repository)) = pushing.names.get().zip(repository) {
+            names.forget(&repository.name);
+        }
+    }
     let settling =
         if matches!(ended, Ended::Committed | Ended::Aborted) { began.elapsed() } else { Duration::ZERO };
     let why = match ended {

@@ -40,6 +40,17 @@ on_each_engine! {
         assert!(names.recall(&asked, Instant::now()).is_err());
     }
 
+    async fn nor_where_it_settled_the_push_of_another_router(scratch) {
+        let fleet = fleet(scratch, 3).await;
+        let (names, asked) = names(&fleet).await;
+        fleet.left_open(&change('a', 'b'), true).await;
+        fleet.done_on(3, &change('a', 'b'));
+        fleet.trouble("fs-1 fence refused");
+        push::line::ahead(&fleet.pushing, fleet.repository.id).await.unwrap();
+        assert_eq!(fleet.in_sync().await, [false, true, true]);
+        assert!(names.recall(&asked, Instant::now()).is_err());
+    }
+
     async fn nor_where_nobody_knows_yet_whether_the_push_stands(scratch) {
         let fleet = fleet(scratch, 3).await;
         let (names, asked) = names(&fleet).await;
