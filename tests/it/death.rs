@@ -3,7 +3,7 @@
 use crate::support::process::{Process, program, signal, trued};
 use crate::support::source::small;
 use crate::support::up::Up;
-use crate::support::{secs, until};
+use crate::support::{promised, secs, until};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -43,7 +43,7 @@ fn a_dead_fileserver_is_replaced_after_its_grace_and_counts_again_when_it_return
     let mut again = trued();
     again.args(command_line);
     let _agent = Process::start(&mut again);
-    health_becomes(&up, &victim, "online", secs(30));
+    health_becomes(&up, &victim, "online", promised(secs(10)));
     until("it counts again", secs(30), || {
         let listed = up.json(&["fileserver", "list"]);
         let all = listed["fileservers"].as_array().expect("fileservers");
@@ -62,22 +62,27 @@ fn children_end_when_their_parent_is_killed_and_a_second_start_resumes() {
     let mut up = Up::start(&[]);
     small(&up.sources(), "kept", 3);
     up.done(&["repo", "import", up.sources().join("kept").to_str().expect("text")]);
-    let pid = up.process().pid();
-    let children: Vec<i32> = (1..=4).map(|n| agent(pid, &format!("fs-{n}")).0).collect();
+    let first = children(&mut up);
     up.process().kill();
-    until("all agents are gone", secs(30), || {
-        let left: Vec<_> = children
-            .iter()
-            .filter(|pid| std::path::Path::new(&format!("/proc/{pid}/exe")).exists())
-            .collect();
-        if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
-    });
+    until("all agents are gone", secs(30), || are_gone(&first));
     up.again();
     up.met(60);
     assert_eq!(up.copies("kept").len(), 3);
-    up.process().signal("TERM");
-    let code = up.process().ends(secs(30));
-    assert_eq!(code, Some(0), "{}", up.process().said());
+    let second = children(&mut up);
+    up.process().signal("INT");
+    let code = up.process().ends(promised(secs(10)));
+    assert_eq!((code, are_gone(&second)), (Some(0), Ok(())), "{}", up.process().said());
+}
+
+fn children(up: &mut Up) -> Vec<i32> {
+    let pid = up.process().pid();
+    (1..=4).map(|n| agent(pid, &format!("fs-{n}")).0).collect()
+}
+
+fn are_gone(all: &[i32]) -> Result<(), String> {
+    let left: Vec<_> =
+        all.iter().filter(|pid| std::path::Path::new(&format!("/proc/{pid}/exe")).exists()).collect();
+    if left.is_empty() { Ok(()) } else { Err(format!("{left:?}")) }
 }
 
 #[test]

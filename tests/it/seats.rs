@@ -234,6 +234,7 @@ fn of_two_pushes_at_once_through_two_routers_one_stands() {
         }
     }
     println!("{rounds} rounds, {neither} of them won by neither");
+    assert!(neither * 2 < rounds, "rounds that nobody wins show nothing");
     fleet.met(crate::split::PATIENCE);
     let all: Vec<String> = fleet.copies("thing").iter().map(|copy| references(&copy.path)).collect();
     assert!(all.windows(2).all(|two| two[0] == two[1]), "{all:#?}");

@@ -334,5 +334,8 @@ fn what_was_acknowledged_in_a_storm_stays_and_the_rest_is_all_or_nothing() {
         "{troubles} troubles, {emptied} fileservers emptied, {most} evaluations after them; {}",
         shore.ledger.lock().expect("no panic").summary()
     );
+    // Chance may leave no majority together for all of a short one.
+    let acknowledged = shore.ledger.lock().expect("no panic").count(Verdict::Acknowledged);
+    assert!(acknowledged >= 100 || !is_long, "too little was acknowledged to show anything");
     assert!(emptied > 0 || !is_long, "no drain came to its end");
 }

@@ -114,16 +114,18 @@ impl Ledger {
     }
 
     pub fn summary(&self) -> String {
-        let count = |verdict| {
-            let all = self.pushes.iter().flat_map(|(_, changes, _)| changes);
-            all.filter(|change| change.verdict == verdict).count()
-        };
         format!(
             "{} reads; of the references pushed {} were acknowledged, {} refused, {} not known",
             self.reads,
-            count(Verdict::Acknowledged),
-            count(Verdict::Refused),
-            count(Verdict::Unknown)
+            self.count(Verdict::Acknowledged),
+            self.count(Verdict::Refused),
+            self.count(Verdict::Unknown)
         )
+    }
+
+    /// How many of the references that were pushed ended so.
+    pub fn count(&self, verdict: Verdict) -> usize {
+        let all = self.pushes.iter().flat_map(|(_, changes, _)| changes);
+        all.filter(|change| change.verdict == verdict).count()
     }
 }
