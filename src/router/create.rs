@@ -37,6 +37,9 @@ pub enum CreateError {
     /// No repository can have this name.
     #[error("no repository can be called {0:?}")]
     Name(String),
+    /// It would get the clones and pushes of the repository whose name lacks the ending.
+    #[error("a push makes no repository {0:?}: that is the address of the one without .git")]
+    Address(String),
     /// Too few fileservers take or have a copy.
     #[error("{have} of {copies} copies can be made now, {needed} must be: try again")]
     TooFew {
@@ -62,11 +65,14 @@ impl Creator {
         self.copies > 0
     }
 
-    /// Whether a repository can have this name.
+    /// Whether a push may make a repository of this name.
     ///
     /// # Errors
-    /// [`CreateError::Name`], when none can.
+    /// [`CreateError::Name`] or [`CreateError::Address`].
     pub fn check(name: &str) -> Result<(), CreateError> {
+        if name.strip_suffix(".git").is_some() {
+            return Err(CreateError::Address(name.to_owned()));
+        }
         if is_repository_name(name) { Ok(()) } else { Err(CreateError::Name(name.to_owned())) }
     }
 

@@ -424,6 +424,8 @@ async fn why_a_first_push_makes_no_repository_is_told_where_git_shows_it() {
     let shown = |name: &str| format!("/{name}/info/refs?service=git-receive-pack");
     let (status, text) = all.get(&shown("12")).await;
     assert!(status == StatusCode::BAD_REQUEST && text.contains("no repository can be called"), "{text}");
+    let (status, text) = all.get(&shown("team/it.git.git")).await;
+    assert!(status == StatusCode::BAD_REQUEST && text.contains("that is the address of"), "{text}");
     assert_eq!(all.get(&shown("team/new.git")).await.0, StatusCode::OK);
     let command = format!("{} {} refs/heads/main\0report-status", "0".repeat(40), "a".repeat(40));
     let request = reqwest::Client::new().post(format!("{}/team/new.git/git-receive-pack", all.url));
