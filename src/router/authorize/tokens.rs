@@ -141,15 +141,17 @@ fn read(path: &Path) -> Result<Tokens, TokenError> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let (digest, token) =
-            token(line).map_err(|why| TokenError::Line { path: shown.clone(), line: number, why })?;
-        tokens.insert(digest, Arc::new(token));
+        let wrong = |why| TokenError::Line { path: shown.clone(), line: number, why };
+        let (digest, token) = token(line).map_err(wrong)?;
+        if tokens.insert(digest, Arc::new(token)).is_some() {
+            return Err(wrong("a line above has this digest too; a token has one line"));
+        }
     }
     Ok(tokens)
 }
 
 fn token(line: &str) -> Result<(String, Token), &'static str> {
-    let mut words = line.split_whitespace();
+    let mut words = line.split_whitespace().take_while(|word| !word.starts_with('#'));
     let name = words.next().ok_or("a name is missing")?;
     let digest = words.next().and_then(|word| word.strip_prefix("sha256:"));
     let digest = digest.filter(|digest| digest.len() == 64 && digest.bytes().all(|b| b.is_ascii_hexdigit()));
@@ -258,6 +260,18 @@ mod tests {
         assert!(tokens.find("one").is_some(), "what was read before holds");
         write(line("two").as_bytes());
         assert!(tokens.find("one").is_none() && tokens.find("two").is_some());
+    }
+
+    #[test]
+    fn a_comment_gives_no_right_and_a_token_has_one_line() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let line = format!("ci sha256:{} write team/a  # was **\n", digest("one"));
+        std::fs::write(file.path(), &line).unwrap();
+        let token = TokenFile::open(file.path()).unwrap().find("one").unwrap();
+        assert!(token.covers("team/a") && !token.covers("team/b"));
+        std::fs::write(file.path(), line.repeat(2)).unwrap();
+        let error = TokenFile::open(file.path()).unwrap_err().to_string();
+        assert!(error.contains(":2: a line above has this digest"), "{error}");
     }
 
     #[test]
