@@ -166,6 +166,10 @@ impl Authorizer {
         shown: Option<&Credentials>,
     ) -> Verdict {
         let verdict = forge.ask(access, subject, shown).await;
+        // Git shows its credentials only when it is asked for them.
+        if verdict == Verdict::Hidden && shown.is_none() {
+            return Verdict::Unknown;
+        }
         if verdict != Verdict::Hidden || access == Access::Read {
             return verdict;
         }

@@ -142,6 +142,7 @@ mod tests {
         asked.fetch_add(1, Ordering::Relaxed);
         let shown = headers.get("authorization").and_then(|value| value.to_str().ok());
         let status = match (shown, query["repository"].as_str(), query["access"].as_str()) {
+            (None, "closed", _) => StatusCode::NOT_FOUND,
             (None, ..) => StatusCode::UNAUTHORIZED,
             (_, "a b/ü", "read") => StatusCode::NO_CONTENT,
             (_, "broken", _) | (_, "half", "read") => StatusCode::BAD_GATEWAY,
@@ -178,6 +179,15 @@ mod tests {
         let renamed = Subject { name: "a b/ü", id: Some(2) };
         forge.ask(Access::Read, renamed, Some(&shown)).await;
         assert_eq!(asked.load(Ordering::Relaxed), 4);
+    }
+
+    #[tokio::test]
+    async fn whoever_showed_nothing_is_asked_for_a_name_where_the_forge_says_no() {
+        let shutdown = Shutdown::new();
+        let authorizer = Authorizer::new(None, None, Some(forge(&shutdown, Duration::ZERO).await.1));
+        for access in [Access::Read, Access::Write] {
+            assert_eq!(authorizer.may(access, subject("closed"), None).await, Verdict::Unknown);
+        }
     }
 
     #[tokio::test]
