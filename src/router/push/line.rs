@@ -78,6 +78,7 @@ pub(super) async fn open(
                         let why = |to: &RefName| refused.get(to).cloned();
                         barred.extend(led.iter().filter_map(|(name, to)| Some((name.clone(), why(to)?))));
                     }
+                    Said::Away(why) => return Ok(Placed::Unavailable(why)),
                     Said::No(why) => return Ok(Placed::Refused(why)),
                 }
                 judged.extend(led);

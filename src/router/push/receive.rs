@@ -133,6 +133,7 @@ async fn push(
     if let Some(judge) = judge.filter(|judge| !judge.reads) {
         match judge.ask(&view.repository, pusher, &asked, None).await {
             Said::But(refused) => barred.extend(refused),
+            Said::Away(why) => return refused(pushing, rest, &asked, (UNAVAILABLE, &why), begun).await,
             Said::No(why) => return refused(pushing, rest, &asked, (REFUSED, &why), begun).await,
         }
     }
@@ -312,6 +313,10 @@ impl Task {
                     Said::But(refused) => {
                         barred.extend(refused);
                         place(&pushing, &repository, &asked, &barred, inquiry.as_ref(), gathered, &gone).await
+                    }
+                    Said::Away(why) => {
+                        let_go(&pushing, repository.id, gathered.ready);
+                        refuse(&asked, UNAVAILABLE, &why)
                     }
                     Said::No(why) => {
                         let_go(&pushing, repository.id, gathered.ready);

@@ -48,6 +48,8 @@ pub(in crate::router::push) enum Said {
     But(BTreeMap<RefName, String>),
     /// Nothing may.
     No(String),
+    /// Nothing may now, for there was no answer: no fault of the client's.
+    Away(String),
 }
 
 /// What it is told.
@@ -205,7 +207,7 @@ fn short(text: &str) -> String {
 
 fn away(why: &str) -> Said {
     tracing::warn!(why, "the judge of pushes gave no answer");
-    Said::No("the policy could not be asked: try again".to_owned())
+    Said::Away("the policy could not be asked: try again".to_owned())
 }
 
 fn line(command: &Command) -> Line<'_> {
@@ -312,7 +314,7 @@ mod tests {
         let nothing = r#"echo '{"refused": null}'"#;
         assert_eq!(said(&script(&place, nothing)).await, but(&[]));
         let killed = said(&script(&place, "kill -9 $$")).await;
-        assert_eq!(killed, Said::No("the policy could not be asked: try again".into()));
+        assert_eq!(killed, Said::Away("the policy could not be asked: try again".into()));
     }
 
     #[tokio::test]
@@ -322,7 +324,7 @@ mod tests {
         let why = long.as_str();
         let many = format!(r#"echo '{{"refused": {{"refs/heads/b": "{why}", "refs/heads/a": "{why}"}}}}'"#);
         assert_eq!(said(&script(&place, &many)).await, but(&[("refs/heads/a", why), ("refs/heads/b", why)]));
-        let away = Said::No("the policy could not be asked: try again".into());
+        let away = Said::Away("the policy could not be asked: try again".into());
         let (cut, odd) = (r#"echo '{"refused": {"refs/heads/a": "fro'"#, r#"echo '{"refused": "all"}'"#);
         let endless = r#"printf '{"refused": {"'; head -c 100000 /dev/zero | tr '\0' y; echo '": "no"}}'"#;
         for unread in [cut, odd, endless] {
@@ -386,7 +388,7 @@ mod tests {
         assert_eq!(said(&at("yes")).await, but(&[]));
         assert_eq!(said(&at("no")).await, Said::No("frozen  until Monday".into()));
         assert_eq!(said(&at("some")).await, but(&[("refs/heads/b", "team/thing")]));
-        let away = Said::No("the policy could not be asked: try again".into());
+        let away = Said::Away("the policy could not be asked: try again".into());
         assert_eq!(said(&at("broken")).await, away);
         assert_eq!(said("http://127.0.0.1:1/").await, away);
     }
