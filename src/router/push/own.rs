@@ -73,7 +73,9 @@ pub async fn populate(
         return Ok(());
     }
     let ended = run(pushing, &view, commands, true, Some(pack)).await?;
-    match ended.into_iter().find_map(|(name, refused)| Some((name, refused?))) {
+    // All are refused where one is: that one is named.
+    let failed = ended.into_iter().filter_map(|(name, why)| Some((name, why?)));
+    match failed.min_by_key(|(_, why)| why == "atomic push failure") {
         Some((name, why)) => Err(format!("{name}: {why}")),
         None => Ok(()),
     }
@@ -189,5 +191,29 @@ async fn send(pushing: &Pushing, lanes: Vec<Lane>, pack: Option<ByteStream>) -> 
         // Why nobody takes it, their answers say.
         Err(PourError::Nobody) => Ok(0),
         Err(error) => Err(error.to_string()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::database::scratch::Scratch;
+    use crate::router::push::testing::{ID, fleet, name, oid};
+
+    #[tokio::test]
+    async fn of_references_that_fail_together_the_one_at_fault_is_named() {
+        let fleet = fleet(Scratch::sqlite().await.unwrap(), 3).await;
+        let tip = || Target::Object(oid('a'));
+        let delete = Command { name: name("refs/heads/main"), old: Some(tip()), new: None };
+        let head = |to: &str| Target::Symbolic(format!("refs/heads/{to}"));
+        let point = Command { name: name("HEAD"), old: Some(head("main")), new: Some(head("a")) };
+        for command in [point, delete] {
+            assert_eq!(change(&fleet.pushing, ID, vec![command], true).await.unwrap()[0].1, None);
+        }
+        let references = ["a", "b", "b/c"].map(|one| (name(&format!("refs/heads/{one}")), tip())).into();
+        let pack = Box::pin(futures::stream::iter([Ok(bytes::Bytes::from_static(b"PACK"))]));
+        let why =
+            populate(&fleet.pushing, ID, Listing { head: head("a"), references }, pack).await.unwrap_err();
+        assert!(why.starts_with("refs/heads/b"), "{why}");
     }
 }
