@@ -4,6 +4,7 @@ mod connections;
 mod contents;
 mod pushes;
 mod reads;
+mod roles;
 mod whole;
 
 use super::super::testing::{enrolment, grant, key, make_repository, part};
@@ -127,53 +128,6 @@ async fn what_keeps_an_agent_from_starting_is_told_by_kind() {
     let mut not_an_agent = options(root.path());
     not_an_agent.enrolment.part.role = Role::Worker;
     assert!(matches!(start_error(not_an_agent).await, AgentError::Enrolment(_)));
-}
-
-#[tokio::test]
-async fn every_route_asks_for_its_own_action() {
-    let root = tempfile::tempdir().unwrap();
-    let agent = start(options(root.path())).await;
-    let routes: [(Method, &str, Action); 23] = [
-        (Method::GET, "/v1/status", Action::Observe),
-        (Method::PUT, "/v1/parts", Action::Configure),
-        (Method::GET, "/v1/inventory", Action::Observe),
-        (Method::POST, "/v1/repositories/7/checksum", Action::Verify),
-        (Method::POST, "/v1/repositories/7/verify", Action::Verify),
-        (Method::POST, "/v1/repositories/7/resync", Action::Repair),
-        (Method::POST, "/v1/repositories/7/replicate", Action::Repair),
-        (Method::POST, "/v1/repositories/7/quarantine", Action::Repair),
-        (Method::PUT, "/v1/repositories/7/import/pack?object_format=sha1", Action::Import),
-        (Method::POST, "/v1/repositories/7/import", Action::Import),
-        (Method::POST, "/v1/repositories/7/pushes", Action::Push),
-        (Method::PUT, "/v1/repositories/7/pushes/x/pack", Action::Push),
-        (Method::POST, "/v1/repositories/7/pushes/x/prepare", Action::Push),
-        (Method::POST, "/v1/repositories/7/pushes/x/finish", Action::Push),
-        (Method::DELETE, "/v1/repositories/7/pushes/x", Action::Push),
-        (Method::POST, "/v1/repositories/7/fence", Action::Settle),
-        (Method::POST, "/v1/repositories/7/bring", Action::Settle),
-        (Method::GET, "/v1/repositories/7/references", Action::Read),
-        (Method::POST, "/v1/repositories/7/hold", Action::Read),
-        (Method::GET, "/v1/repositories/7/files/objects/pack/x.pack", Action::Read),
-        (Method::DELETE, "/v1/repositories/7/hold/h", Action::Read),
-        (Method::GET, "/v1/repositories/7/git/info/refs?service=git-upload-pack", Action::Read),
-        (Method::POST, "/v1/repositories/7/git/git-upload-pack", Action::Read),
-    ];
-    for (method, path, asked) in routes {
-        for role in Role::ALL {
-            for granted in Action::ALL {
-                if role.may(*granted) && *granted == asked {
-                    continue;
-                }
-                let repository = path.contains("repositories").then_some(ID);
-                let grant = grant(*role, *granted, repository, "alpha");
-                let response = agent.ask(method.clone(), path, &grant, "{}").await;
-                assert_eq!(response.status(), 403, "{method} {path}: {role} with {granted}");
-                let refusal: Refusal = response.json().await.unwrap();
-                assert_eq!(refusal.code, RefusalCode::Forbidden);
-            }
-        }
-    }
-    agent.stop().await;
 }
 
 #[tokio::test]

@@ -1,0 +1,86 @@
+//! Every route against every role and action.
+
+use super::*;
+use std::collections::BTreeSet;
+
+/// Each route with the action that it asks for.
+const ROUTES: [(Method, &str, Action); 33] = [
+    (Method::GET, "/v1/status", Action::Observe),
+    (Method::PUT, "/v1/parts", Action::Configure),
+    (Method::GET, "/v1/inventory", Action::Observe),
+    (Method::POST, "/v1/repositories/7/checksum", Action::Verify),
+    (Method::POST, "/v1/repositories/7/verify", Action::Verify),
+    (Method::POST, "/v1/repositories/7/resync", Action::Repair),
+    (Method::POST, "/v1/repositories/7/replicate", Action::Repair),
+    (Method::POST, "/v1/repositories/7/quarantine", Action::Repair),
+    (Method::PUT, "/v1/repositories/7/import/pack?object_format=sha1", Action::Import),
+    (Method::POST, "/v1/repositories/7/import", Action::Import),
+    (Method::POST, "/v1/repositories/7/pushes", Action::Push),
+    (Method::PUT, "/v1/repositories/7/pushes/x/pack", Action::Push),
+    (Method::POST, "/v1/repositories/7/pushes/x/prepare", Action::Push),
+    (Method::POST, "/v1/repositories/7/pushes/x/finish", Action::Push),
+    (Method::DELETE, "/v1/repositories/7/pushes/x", Action::Push),
+    (Method::POST, "/v1/repositories/7/fence", Action::Settle),
+    (Method::POST, "/v1/repositories/7/bring", Action::Settle),
+    (Method::GET, "/v1/repositories/7/references", Action::Read),
+    (Method::POST, "/v1/repositories/7/hold", Action::Read),
+    (Method::GET, "/v1/repositories/7/files/objects/pack/x.pack", Action::Read),
+    (Method::DELETE, "/v1/repositories/7/hold/h", Action::Read),
+    (Method::GET, "/v1/repositories/7/git/info/refs?service=git-upload-pack", Action::Read),
+    (Method::POST, "/v1/repositories/7/git/git-upload-pack", Action::Read),
+    (Method::GET, "/v1/parts", Action::Observe),
+    (Method::GET, "/v1/contents", Action::Observe),
+    (Method::GET, "/v1/quarantine", Action::Observe),
+    (Method::GET, "/v1/repositories/7/epochs", Action::Observe),
+    (Method::PUT, "/v1/repositories/7/identity", Action::Repair),
+    (Method::POST, "/v1/repositories/7/purge", Action::Repair),
+    (Method::POST, "/v1/repositories/7/repack", Action::Repair),
+    (Method::POST, "/v1/repositories/7/scrub", Action::Verify),
+    (Method::GET, "/v1/repositories/7/pushes/x/git/info/refs?service=git-upload-pack", Action::Read),
+    (Method::POST, "/v1/repositories/7/pushes/x/git/git-upload-pack", Action::Read),
+];
+
+/// Methods and paths as the server's source has them, with names filled in as above: a router does not tell its routes.
+fn served() -> BTreeSet<String> {
+    let mut found = BTreeSet::new();
+    for call in include_str!("../../server.rs").split(".route(").skip(1) {
+        let call = call.split(';').next().unwrap();
+        let path = call.split('"').nth(1).unwrap();
+        let path = path.replace("{id}", "7").replace("{ingest}", "x").replace("{hold}", "h");
+        let path = path.replace("{*path}", "objects/pack/x.pack");
+        let before = found.len();
+        for method in ["get", "head", "post", "put", "patch", "delete", "options"] {
+            if call.contains(&format!("{method}(")) {
+                found.insert(format!("{} {path}", method.to_uppercase()));
+            }
+        }
+        assert!(found.len() > before, "no method is seen for {path}");
+    }
+    found
+}
+
+#[tokio::test]
+async fn every_route_asks_for_its_own_action() {
+    let listed = ROUTES.map(|(method, path, _)| format!("{method} {}", path.split('?').next().unwrap()));
+    let listed = BTreeSet::from(listed);
+    let odd: Vec<String> = served().symmetric_difference(&listed).cloned().collect();
+    assert_eq!(odd, ["GET /livez"], "all other routes are both served and listed");
+    let root = tempfile::tempdir().unwrap();
+    let agent = start(options(root.path())).await;
+    for (method, path, asked) in ROUTES {
+        for role in Role::ALL {
+            for granted in Action::ALL {
+                if role.may(*granted) && *granted == asked {
+                    continue;
+                }
+                let repository = path.contains("repositories").then_some(ID);
+                let grant = grant(*role, *granted, repository, "alpha");
+                let response = agent.ask(method.clone(), path, &grant, "{}").await;
+                assert_eq!(response.status(), 403, "{method} {path}: {role} with {granted}");
+                let refusal: Refusal = response.json().await.unwrap();
+                assert_eq!(refusal.code, RefusalCode::Forbidden);
+            }
+        }
+    }
+    agent.stop().await;
+}
