@@ -59,10 +59,12 @@ impl World {
                 let finding = self.findings[finding].clone();
                 self.keeps_to_racks(&plan)?;
                 let busy = |one: &Attempt| one.plan.repository_id == plan.repository_id;
-                if self.lacks(Left::Running) || !self.attempts.iter().any(busy) {
-                    self.ids += 1;
-                    self.attempts.push(attempt(self.ids, &finding, plan, self.now));
+                // Where that rule is left out, it is for the laws of the world to notice.
+                if !self.lacks(Left::Running) && self.attempts.iter().any(busy) {
+                    return Err(format!("tick {}: {plan:?} is admitted for a busy repository", self.tick));
                 }
+                self.ids += 1;
+                self.attempts.push(attempt(self.ids, &finding, plan, self.now));
             }
         }
         Ok(())
