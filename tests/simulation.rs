@@ -17,6 +17,9 @@ use simulation::rules::Left;
 use simulation::world::World;
 use std::collections::BTreeMap;
 
+/// Seeds that once failed, each with a comment on what it found. They are run whatever else is asked for.
+const ONCE_FAILED: &[u64] = &[];
+
 /// What seeds did until a law was broken.
 #[derive(Debug, Default)]
 struct Ran {
@@ -26,13 +29,18 @@ struct Ran {
 }
 
 /// Runs seeds until a law is broken.
-fn run(seeds: std::ops::Range<u64>, left_out: Option<Left>) -> Ran {
+fn run(seeds: impl IntoIterator<Item = u64>, left_out: Option<Left>) -> Ran {
     let mut ran = Ran::default();
     for seed in seeds {
-        let mut world = World::new(seed, left_out);
-        let ended = world.run();
+        let caught = std::panic::catch_unwind(move || {
+            let mut world = World::new(seed, left_out);
+            let ended = world.run();
+            (ended, world.done)
+        });
+        // A panic is no broken law: it must not pass for having noticed a rule that is left out.
+        let Ok((ended, done)) = caught else { panic!("seed {seed} panicked; left out: {left_out:?}") };
         ran.seeds += 1;
-        for (step, count) in world.done {
+        for (step, count) in done {
             *ran.steps.entry(step).or_default() += count;
         }
         if let Err(law) = ended {
@@ -55,6 +63,11 @@ fn whatever_fails_no_law_is_broken_and_all_is_mended() {
     println!("{ran:?}");
     assert_eq!(ran.broken, None);
     assert!(one.is_some() || ran.steps.len() == 3, "copies are made, mended and removed: {ran:?}");
+}
+
+#[test]
+fn seeds_that_once_failed_break_no_law() {
+    assert_eq!(run(ONCE_FAILED.iter().copied(), None).broken, None);
 }
 
 #[test]
