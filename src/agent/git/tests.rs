@@ -50,6 +50,22 @@ async fn nothing_of_the_callers_environment_reaches_git() {
 }
 
 #[tokio::test]
+async fn git_reads_no_outer_configuration_and_fixed_settings_overrule_a_repository() {
+    let (root, git) = git();
+    let variables = run(&git, None, &["-c", "alias.env=!env", "env"]).await;
+    let variables = String::from_utf8(variables.stdout).unwrap();
+    for wanted in ["GIT_CONFIG_NOSYSTEM=1", "GIT_CONFIG_GLOBAL=/dev/null"] {
+        assert!(variables.lines().any(|line| line == wanted), "{wanted}: {variables}");
+    }
+    let path = repository(&git, root.path()).await;
+    for (key, loose, fixed) in [("protocol.allow", "always", "never"), ("core.fsmonitor", "true", "false")] {
+        assert!(run(&git, Some(&path), &["config", key, loose]).await.ok());
+        let answer = run(&git, Some(&path), &["config", "--get", key]).await;
+        assert_eq!(String::from_utf8(answer.stdout).unwrap().trim(), fixed, "{key}");
+    }
+}
+
+#[tokio::test]
 async fn a_repository_of_another_owner_is_used_and_hooks_are_not() {
     let (root, git) = git();
     let path = repository(&git, root.path()).await;
