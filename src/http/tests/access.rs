@@ -64,6 +64,20 @@ async fn each_role_may_what_its_routes_say_and_whoever_is_unknown_nothing() {
     fixture.scratch.close().await;
 }
 
+#[test]
+fn no_viewer_changes_anything_and_only_admins_change_tokens_and_parts() {
+    let routes = v1::routes();
+    let changing = || routes.all().iter().filter(|route| route.method != "GET");
+    let mut open: Vec<_> =
+        changing().filter(|route| route.needs == OperatorRole::Viewer).map(|route| route.path).collect();
+    open.sort_unstable();
+    assert_eq!(open, ["/goals/check", "/repositories/{name}/compare"], "these only look");
+    for below in ["/tokens", "/parts"] {
+        let least = changing().filter(|route| route.path.starts_with(below)).map(|route| route.needs).min();
+        assert_eq!(least, Some(OperatorRole::Admin), "{below}");
+    }
+}
+
 #[tokio::test]
 async fn only_whether_it_lives_and_is_ready_is_told_to_everybody() {
     let fixture = fixture().await;
