@@ -386,7 +386,8 @@ fn promises(page: &str) -> BTreeMap<usize, Vec<String>> {
 #[test]
 fn every_promise_names_tests_that_are_run() {
     let promises = promises(&files::read("docs/reliability.md"));
-    let code: String = files::sources().into_iter().chain(files::tests()).map(|file| file.text).collect();
+    let code: String =
+        files::sources().into_iter().chain(files::tests()).map(|file| rust::code(&file.text)).collect();
     let mut broken = Vec::new();
     for number in 1..=53 {
         let tests = promises.get(&number).map_or(&[][..], Vec::as_slice);

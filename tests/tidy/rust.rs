@@ -80,7 +80,7 @@ fn quoted(text: &str, quote: char) -> usize {
 }
 
 /// The text with comments and literals blanked, line for line.
-fn code(text: &str) -> String {
+pub fn code(text: &str) -> String {
     let blank = |part: &str| part.chars().map(|one| if one == '\n' { '\n' } else { ' ' }).collect::<String>();
     let keep = |(kind, part): (Kind, &str)| if kind == Kind::Code { part.to_owned() } else { blank(part) };
     stretches(text).into_iter().map(keep).collect()
@@ -218,10 +218,15 @@ pub fn calls_with_text(text: &str, call: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Whether there is a test of this name that runs without being asked for: nobody asks.
+/// Whether there is a test of this name that runs without being asked for: nobody asks. It takes what [`code`] leaves.
 pub fn is_run(code: &str, name: &str) -> bool {
-    let attributes = |at: usize| code[..at].rsplit("\n\n").next().unwrap_or_default();
-    code.match_indices(&format!("fn {name}(")).any(|(at, _)| !attributes(at).contains("#[ignore"))
+    code.match_indices(&format!("fn {name}(")).any(|(at, head)| {
+        let above = code[..at].rsplit([';', '{', '}']).next().unwrap_or_default();
+        let marked = above.contains("#[test]") || above.contains("#[tokio::test");
+        // A parameter without a type compiles only in a macro that makes a test for each engine.
+        let parameter = code[at + head.len()..].split(')').next().unwrap_or_default();
+        (marked || matches!(parameter, "db" | "scratch")) && !above.contains("ignore")
+    })
 }
 
 #[test]
@@ -255,4 +260,12 @@ fn literals_of_tests_are_left_out() {
 fn a_test_that_waits_to_be_asked_for_is_not_run() {
     let text = "#[test]\n#[ignore = \"slow\"]\nfn a() {}\n\n#[test]\nfn b() {}\n";
     assert!(is_run(text, "b") && !is_run(text, "a") && !is_run(text, "c"));
+}
+
+#[test]
+fn helpers_comments_and_literals_are_no_tests() {
+    let text =
+        code("#[tokio::test]\nasync fn a() {}\nfn b() {}\n// #[test]\n// fn c() {}\n\"#[test] fn d() {}\"");
+    assert_eq!(["a", "b", "c", "d"].map(|name| is_run(&text, name)), [true, false, false, false]);
+    assert!(is_run("async fn e(db) {}", "e") && !is_run("async fn e(db: &Database) {}", "e"));
 }
