@@ -85,9 +85,10 @@ fn changed(seeds: &[Vec<u8>], chance: &Chance) -> Vec<u8> {
     input
 }
 
-/// Gives a reader changed inputs until its time is over.
+/// Gives a reader what is kept, then changed inputs until its time is over. It says whether it took one: where it takes none,
+/// nothing behind its first check is tried.
 #[allow(clippy::disallowed_methods, reason = "a thread that is given up where it hangs: the test fails then")]
-fn read_nonsense(reader: &str, shipped: &[&str], read: fn(&[u8])) {
+fn read_nonsense(reader: &str, shipped: &[&str], read: fn(&[u8]) -> bool) {
     let mut seeds = files(&format!("tests/corpora/{reader}"));
     for directory in shipped {
         seeds.extend(files(directory));
@@ -100,21 +101,23 @@ fn read_nonsense(reader: &str, shipped: &[&str], read: fn(&[u8])) {
     let current = Arc::clone(&now);
     std::thread::spawn(move || {
         let (chance, began, mut count) = (Chance::new(seed), Instant::now(), 0_u64);
-        let mut kept = seeds.clone().into_iter();
-        while began.elapsed() < Duration::from_secs(seconds) {
+        let (mut kept, mut taken) = (seeds.clone().into_iter(), 0_u64);
+        while !kept.as_slice().is_empty() || began.elapsed() < Duration::from_secs(seconds) {
             let input = kept.next().unwrap_or_else(|| changed(&seeds, &chance));
             *current.lock().unwrap() = (input.clone(), Instant::now());
-            if std::panic::catch_unwind(AssertUnwindSafe(|| read(&input))).is_err() {
+            let Ok(is_taken) = std::panic::catch_unwind(AssertUnwindSafe(|| read(&input))) else {
                 let _ = done.send(Err(input));
                 return;
-            }
+            };
+            taken += u64::from(is_taken);
             count += 1;
         }
-        let _ = done.send(Ok(count));
+        let _ = done.send(Ok((count, taken)));
     });
     loop {
         match ended.recv_timeout(Duration::from_secs(1)) {
-            Ok(Ok(count)) => return println!("{reader}: {count} inputs"),
+            Ok(Ok((_, 0))) => panic!("{reader} takes nothing: its corpus needs a good input"),
+            Ok(Ok((count, taken))) => return println!("{reader}: {count} inputs, {taken} taken"),
             Ok(Err(input)) => panic!("{reader} panics: keep b\"{}\"", input.escape_ascii()),
             Err(mpsc::RecvTimeoutError::Disconnected) => panic!("{reader}: its thread is gone"),
             Err(mpsc::RecvTimeoutError::Timeout) => {
@@ -129,24 +132,23 @@ fn read_nonsense(reader: &str, shipped: &[&str], read: fn(&[u8])) {
 fn goal_files() {
     read_nonsense("goals", &["goals"], |input| {
         let text = String::from_utf8_lossy(input);
-        for engine in [trued::goal::Engine::Sqlite, trued::goal::Engine::Postgres] {
-            let _ = trued::goal::Goal::parse(Path::new("probe.sql"), &text, engine);
-        }
+        [trued::goal::Engine::Sqlite, trued::goal::Engine::Postgres]
+            .map(|engine| trued::goal::Goal::parse(Path::new("probe.sql"), &text, engine).is_ok())
+            .contains(&true)
     });
 }
 
 #[test]
 fn fixtures_of_goals() {
     read_nonsense("fixtures", &["goals/tests"], |input| {
-        let _ =
-            trued::goal::fixture::Fixture::parse(Path::new("probe.toml"), &String::from_utf8_lossy(input));
+        trued::goal::fixture::Fixture::parse(Path::new("probe.toml"), &String::from_utf8_lossy(input)).is_ok()
     });
 }
 
 #[test]
 fn repair_files() {
     read_nonsense("repairs", &["repairs"], |input| {
-        let _ = trued::repair::Repair::parse("probe", "probe.toml", &String::from_utf8_lossy(input));
+        trued::repair::Repair::parse("probe", "probe.toml", &String::from_utf8_lossy(input)).is_ok()
     });
 }
 
@@ -157,7 +159,7 @@ fn configuration() {
         std::fs::write(file.path(), input).unwrap();
         let layers =
             trued::config::Layers::load(Path::new("/nowhere"), Some(file.path()), std::iter::empty());
-        let _ = layers.and_then(|layers| trued::config::Config::from_layers(&layers));
+        layers.and_then(|layers| trued::config::Config::from_layers(&layers)).is_ok()
     });
 }
 
@@ -165,15 +167,18 @@ fn configuration() {
 #[test]
 fn command_lists_of_pushes_and_their_packets() {
     read_nonsense("pushes", &[], |input| {
-        let size = usize::from(input.first().copied().unwrap_or_default()) + 1;
+        let Some((size, input)) = input.split_first() else { return false };
+        let (size, mut taken) = (usize::from(*size) + 1, false);
         let bounds = Bounds { commands: 20, bytes: 4_000 };
         for format in [ObjectFormat::Sha1, ObjectFormat::Sha256] {
             let pieces: Vec<_> =
                 input.chunks(size).map(|piece| Ok(bytes::Bytes::copy_from_slice(piece))).collect();
             let body = futures::stream::iter(pieces);
             let mut body = Incoming::new(Box::pin(body));
-            let _ = futures::executor::block_on(commands::read(&mut body, format, bounds));
+            let heard = futures::executor::block_on(commands::read(&mut body, format, bounds));
+            taken |= matches!(heard, Ok(commands::Heard::Push(_)));
         }
+        taken
     });
 }
 
@@ -188,19 +193,21 @@ fn grants_and_receipts() {
         let key = SigningKey::from_bytes(&[7; 32]);
         let payload = URL_SAFE_NO_PAD.encode(input);
         let signature = URL_SAFE_NO_PAD.encode(key.sign(payload.as_bytes()).to_bytes());
+        let mut taken = false;
         for text in [format!("{payload}.{signature}"), String::from_utf8_lossy(input).into_owned()] {
-            let _ = Grant::open(&text, |_| Some(key.verifying_key()));
-            let _ = SignedReceipt(text).open(|_| Some(key.verifying_key()));
+            taken |= Grant::open(&text, |_| Some(key.verifying_key())).is_ok();
+            taken |= SignedReceipt(text).open(|_| Some(key.verifying_key())).is_ok();
         }
+        taken
     });
 }
 
 #[test]
 fn pages_that_agents_send() {
     read_nonsense("pages", &[], |input| {
-        let _ = serde_json::from_slice::<trued::model::wire::InventoryPage>(input);
-        let _ = serde_json::from_slice::<trued::model::wire::Status>(input);
-        let _ = serde_json::from_slice::<trued::model::contents::ContentsPage>(input);
-        let _ = trued::model::push::Listing::parse(input, ObjectFormat::Sha1);
+        serde_json::from_slice::<trued::model::wire::InventoryPage>(input).is_ok()
+            || serde_json::from_slice::<trued::model::wire::Status>(input).is_ok()
+            || serde_json::from_slice::<trued::model::contents::ContentsPage>(input).is_ok()
+            || trued::model::push::Listing::parse(input, ObjectFormat::Sha1).is_ok()
     });
 }
