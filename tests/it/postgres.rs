@@ -5,7 +5,7 @@ use crate::router::{client, said};
 use crate::support::fleet::Fleet;
 use crate::support::history;
 use crate::support::postgres::Server;
-use crate::support::postgres::slow::Proxy;
+use crate::support::proxy::Proxy;
 use crate::support::source::small;
 use crate::support::{promised, secs, until};
 use std::path::Path;
@@ -190,7 +190,7 @@ fn a_slow_database_slows_dispatch_by_itself_and_the_pace_comes_back_in_steps() {
     let Some(server) = Server::start(directory.path(), &[]) else {
         return eprintln!("skipped: no PostgreSQL server is installed");
     };
-    let proxy = Proxy::before(server.port);
+    let proxy = Proxy::before(format!("127.0.0.1:{}", server.port), "127.0.0.1");
     let place = directory.path().join("fleet");
     std::fs::create_dir(&place).expect("a directory");
     let url = format!("postgres://postgres@127.0.0.1:{}/trued", proxy.port);

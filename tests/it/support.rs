@@ -9,6 +9,7 @@ pub mod fleet;
 pub mod history;
 pub mod postgres;
 pub mod process;
+pub mod proxy;
 pub mod redis;
 pub mod source;
 pub mod up;

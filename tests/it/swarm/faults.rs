@@ -5,7 +5,7 @@
 
 use super::damage;
 use super::network::{Link, Network, hobble, lose};
-use super::parts::{AGENTS, DATABASE, FIRST_AGENT, Fleet, PARTS, SHARED, older};
+use super::parts::{AGENTS, DATABASE, FIRST_AGENT, Fleet, PARTS, PROXIED, SHARED, older};
 use crate::support::chance::Chance;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -20,6 +20,7 @@ pub enum Kind {
     Stop,
     Cut,
     Lossy,
+    Delay,
     Hobble,
     FullDisk,
     CopyRemoved,
@@ -38,12 +39,13 @@ pub enum Kind {
     Older,
 }
 
-const ALL: [Kind; 21] = [
+const ALL: [Kind; 22] = [
     Kind::Kill,
     Kind::Restart,
     Kind::Stop,
     Kind::Cut,
     Kind::Lossy,
+    Kind::Delay,
     Kind::Hobble,
     Kind::FullDisk,
     Kind::CopyRemoved,
@@ -175,6 +177,7 @@ impl Faults {
             | Kind::Stop
             | Kind::Cut
             | Kind::Lossy
+            | Kind::Delay
             | Kind::Hobble
             | Kind::FullDisk
             | Kind::Clock
@@ -200,7 +203,12 @@ impl Faults {
         let Some((place, undo)) = begun else { return false };
         let lasts = step.lasts.max(noticed_after(step.kind));
         let whom = place.map_or("a copy", |place| name(fleet, place));
-        eprintln!("fault: {:?} of {whom} for {lasts:?}", step.kind);
+        let pushes = damage.common.acknowledged.load(Ordering::Relaxed);
+        eprintln!(
+            "fault: {:?} of {whom} for {lasts:?}, at {}, after {pushes} pushes",
+            step.kind,
+            trued::clock::now()
+        );
         *self.begun.entry(step.kind).or_default() += 1;
         self.running.push(Running { until: Instant::now() + lasts, place, undo });
         self.tell(fleet);
@@ -210,6 +218,7 @@ impl Faults {
     fn on_part(&self, fleet: &mut Fleet, step: Step) -> Option<(Option<usize>, Undo)> {
         let place = match step.kind {
             Kind::FullDisk => FIRST_AGENT + index(step.whom, AGENTS),
+            Kind::Delay => PROXIED[index(step.whom, PROXIED.len())],
             _ => index(step.whom, PARTS),
         };
         let away =
@@ -257,6 +266,13 @@ impl Faults {
                 Box::new(move |_| {
                     over.store(true, Ordering::Relaxed);
                     losing.take().is_none_or(|thread| thread.join().is_ok())
+                })
+            }
+            Kind::Delay => {
+                fleet.proxies[&place].delay([20, 200, 2_000][index(step.whom >> 20, 3)]);
+                Box::new(move |fleet| {
+                    fleet.proxies[&place].delay(0);
+                    true
                 })
             }
             Kind::Older => {

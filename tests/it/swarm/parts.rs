@@ -3,11 +3,12 @@
 use super::network::Network;
 use crate::support::postgres::Server;
 use crate::support::process::{Process, program, trued};
+use crate::support::proxy::Proxy;
 use crate::support::redis::Redis;
 use crate::support::up::{Copy, copies, goals_met_since};
 use crate::support::{secs, until};
 use serde_json::Value;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::path::{Path, PathBuf};
 use std::process::Output;
@@ -24,6 +25,8 @@ pub const SHARED: usize = PARTS + 1;
 /// The place of the first agent; the others follow.
 pub const FIRST_AGENT: usize = CONTROLLERS + WORKERS + ROUTERS;
 const FIRST_ROUTER: usize = CONTROLLERS + WORKERS;
+/// Whose link can be slow: a worker's and a router's to PostgreSQL, and everybody's to the last agent.
+pub const PROXIED: [usize; 3] = [FIRST_ROUTER - 1, FIRST_AGENT - 1, PARTS - 1];
 
 /// The program of the version before, if there is one: it must know the same tables.
 pub fn older() -> Option<OsString> {
@@ -46,6 +49,8 @@ pub struct Fleet {
     pub postgres: Server,
     pub redis: Redis,
     parts: Vec<Part>,
+    /// By place.
+    pub proxies: BTreeMap<usize, Proxy>,
     /// Where something is wrong just now: nobody there is asked for anything.
     pub troubled: BTreeSet<usize>,
     /// The library that gives a part another clock, where it is installed and wanted.
@@ -59,12 +64,11 @@ fn settings(directory: &Path, redis: &str, stale_reads: bool) -> String {
         "[goals]\ndirectory = \"{0}/goals\"\nschedule = \"*/5 * * * * *\"\npoll = \"2s\"\n\
          [repairs]\ndirectory = \"{0}/repairs\"\n[fleet]\ngrace = \"20s\"\nrack_grace = \"40s\"\n\
          [observe]\nperiod = \"2s\"\n[worker]\nlease = \"9s\"\nshutdown_grace = \"5s\"\n\
-         [queue]\nredis = \"{redis}\"\n[push]\nlease = \"6s\"\nline = \"10s\"\nstall = \"3s\"\npush_wait = \"1m\"\n\
+         [queue]\nredis = \"{redis}\"\n[push]\nlease = \"6s\"\nline = \"10s\"\nstall = \"3s\"\n\
          [router]\nanonymous_reads = true\nanonymous_writes = true\nsql_away = \"{sql_away}\"\nshutdown_grace = \"5s\"\n\
          [agent]\nsweep = \"3s\"\n",
         directory.display()
     )
-    .replace("push_wait = \"1m\"\n", "")
 }
 
 /// Shipped goals and repairs, to be edited; what failed is tried again soon.
@@ -105,6 +109,7 @@ impl Fleet {
             postgres,
             redis,
             parts: Vec::new(),
+            proxies: BTreeMap::new(),
             troubled: BTreeSet::new(),
             clocks,
         };
@@ -126,7 +131,9 @@ impl Fleet {
         for n in 1..=AGENTS {
             let (name, rack) = (format!("fs-{n}"), format!("rack-{}", n % RACKS));
             fleet.network.disk(&fleet.disk(n), "384m");
-            let url = format!("http://{}:7080", fleet.network.address(FIRST_AGENT + n - 1));
+            let place = FIRST_AGENT + n - 1;
+            let address = format!("{}:7080", fleet.network.address(place));
+            let url = format!("http://{}", fleet.link(place, address));
             let enrolment = fleet.done(&["fileserver", "add", &name, "--rack", &rack, "--url", &url]);
             fleet.add(&name, "agent", &enrolment);
         }
@@ -150,10 +157,22 @@ impl Fleet {
         };
         line.push_str(&rest);
         if role != "agent" {
-            line.extend([" --database-url ", &self.database_url()]);
+            let direct = format!("{}:{}", self.network.hub(), self.postgres.port);
+            let link = self.link(place, direct.clone());
+            line.extend([" --database-url ", &self.database_url().replace(&direct, &link)]);
         }
         let arguments = line.split(' ').map(ToOwned::to_owned).collect();
         self.parts.push(Part { name: name.to_owned(), arguments, process: None, past: String::new() });
+    }
+
+    /// The address of a place's proxy before another address; that one itself where the place has none.
+    fn link(&mut self, place: usize, to: String) -> String {
+        if !PROXIED.contains(&place) {
+            return to;
+        }
+        let hub = self.network.hub();
+        let proxy = self.proxies.entry(place).or_insert_with(|| Proxy::before(to, hub));
+        format!("{hub}:{}", proxy.port)
     }
 
     fn database_url(&self) -> String {

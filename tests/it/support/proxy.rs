@@ -1,0 +1,56 @@
+//! A proxy that adds a delay to every answer, while told to.
+
+use std::io::{Read as _, Write as _};
+use std::net::{Shutdown, TcpListener, TcpStream};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+/// Listens for as long as the test's process lives.
+pub struct Proxy {
+    pub port: u16,
+    delay_ms: Arc<AtomicU64>,
+}
+
+impl Proxy {
+    /// A proxy on a host, before an address, without delay at first.
+    pub fn before(to: String, host: &str) -> Self {
+        let listener = TcpListener::bind((host, 0)).expect("a port");
+        let port = listener.local_addr().expect("an address").port();
+        let delay_ms = Arc::new(AtomicU64::new(0));
+        let delay = Arc::clone(&delay_ms);
+        std::thread::spawn(move || {
+            for client in listener.incoming().map_while(Result::ok) {
+                let (to, delay) = (to.clone(), Arc::clone(&delay));
+                std::thread::spawn(move || connection(client, &to, &delay));
+            }
+        });
+        Self { port, delay_ms }
+    }
+
+    pub fn delay(&self, millis: u64) {
+        self.delay_ms.store(millis, Ordering::Relaxed);
+    }
+}
+
+fn connection(client: TcpStream, to: &str, delay_ms: &AtomicU64) {
+    let Ok(server) = TcpStream::connect(to) else { return };
+    let _ = (client.set_nodelay(true), server.set_nodelay(true));
+    let (Ok(client_too), Ok(server_too)) = (client.try_clone(), server.try_clone()) else { return };
+    std::thread::spawn(move || pass_on(client, server_too, &AtomicU64::new(0)));
+    pass_on(server, client_too, delay_ms);
+}
+
+fn pass_on(mut from: TcpStream, mut to: TcpStream, delay_ms: &AtomicU64) {
+    let mut buffer = vec![0; 64 * 1024];
+    while let Ok(length) = from.read(&mut buffer) {
+        let delay = delay_ms.load(Ordering::Relaxed);
+        if delay > 0 {
+            std::thread::sleep(Duration::from_millis(delay));
+        }
+        if length == 0 || to.write_all(&buffer[..length]).is_err() {
+            break;
+        }
+    }
+    let _ = (from.shutdown(Shutdown::Both), to.shutdown(Shutdown::Both));
+}
