@@ -39,7 +39,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         return;
     }
     let seed = number("TRUED_TEST_SEED").unwrap_or_else(|| trued::clock::now().unsigned_abs() % 1_000_000);
-    let lasts = secs(number("TRUED_TEST_LONG").unwrap_or(30));
+    let lasts = secs(number("TRUED_TEST_FLEET").unwrap_or(30));
     let all = std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some();
     println!("TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("a directory");
