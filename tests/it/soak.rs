@@ -1,24 +1,30 @@
-//! A soak: the real controller and worker, as processes, over a sample of a fleet whose agents are in memory.
+//! A soak: controller, worker, router and three agents, as processes, in a sample of a fleet whose other agents are in memory.
 //!
 //! One fileserver after the other falls silent past the grace and comes back, so that there is always something to make
-//! good and to take away. Memory stays flat, and no goal is evaluated late by more than a period. `script/soak MINUTES=…
-//! REPOSITORIES=…` runs it for as long as one likes; the suite shows that it measures.
+//! good and to take away, while somebody pushes and clones. Memory stays flat, and no goal is evaluated late by more than a
+//! period. `script/soak MINUTES=… REPOSITORIES=…` runs it for as long as one likes; the suite shows that it measures.
 
-use crate::support::engine::{Engine, postgres_server};
+mod client;
+
+use crate::support::engine::{Engine, postgres_server, psql};
 use crate::support::fleet::Fleet;
 use crate::support::process::{Process, trued};
 use crate::support::{secs, until};
+use client::Client;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
 use trued::bench::agents::{self, Crowd, Manner};
 use trued::database::{Database, evaluations, fileservers, sample};
 use trued::goal::shipped::FILES;
+use trued::model::fleet::Fileserver;
 use trued::shutdown::Shutdown;
 
 /// From here on figures are judged: before, caches fill, and other tests are in the way.
 const LONG: Duration = secs(600);
 /// Memory may grow by a twentieth.
 const FLAT: f64 = 1.05;
+/// Whose memory is looked at.
+const PARTS: [&str; 6] = ["controller", "worker", "router", "agent 1", "agent 2", "agent 3"];
 
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
@@ -59,27 +65,28 @@ async fn longest_gap(db: &Database, since: i64) -> (i64, &'static str) {
     longest
 }
 
-/// Fileservers fall silent by turns, and what parts hold in memory is looked at each second.
+/// These fileservers fall silent by turns; what the [`PARTS`] hold in memory is looked at after each round of the client.
 fn go_on(
     fleet: &Fleet,
+    client: &Client,
     crowd: &Crowd,
-    db: &Database,
-    runtime: &Runtime,
+    all: &[Fileserver],
     times: [Duration; 3],
-) -> [Vec<u64>; 2] {
+) -> [Vec<u64>; PARTS.len()] {
     let [lasts, silent, back] = times;
-    let all = runtime.block_on(fileservers::all(db)).expect("fileservers");
-    let (began, mut seen) = (Instant::now(), [Vec::new(), Vec::new()]);
+    let (began, mut seen) = (Instant::now(), PARTS.map(|_| Vec::new()));
     let turn = (silent + back).as_secs();
     while began.elapsed() < lasts {
         let (number, within) = (began.elapsed().as_secs() / turn, began.elapsed().as_secs() % turn);
         let whom = &all[usize::try_from(number).expect("small") % all.len()];
         let dark = (within < silent.as_secs()).then_some(whom.id);
         crowd.darken(dark.into_iter().collect());
-        for (seen, part) in seen.iter_mut().zip(fleet.controller.iter().chain(&fleet.workers)) {
+        client.round(seen[0].len());
+        let parts = fleet.controller.iter().chain(&fleet.workers).chain(&fleet.routers).chain(&fleet.agents);
+        for (seen, part) in seen.iter_mut().zip(parts) {
             seen.push(resident(part));
         }
-        std::thread::sleep(secs(1));
+        std::thread::sleep(secs(2));
     }
     seen
 }
@@ -91,13 +98,15 @@ fn memory_stays_flat_and_no_evaluation_is_late_while_fileservers_come_and_go() {
     let is_long = lasts >= LONG;
     let (period, schedule) = if is_long { (120, "0 */2 * * * *") } else { (5, "*/5 * * * * *") };
     let directory = tempfile::tempdir().expect("a directory");
-    let engine = postgres_server()
-        .map_or_else(|| Engine::sqlite(directory.path()), |server| Engine::postgres(&server, "soak"));
+    let Some(server) = postgres_server() else { return eprintln!("skipped: no PostgreSQL") };
+    let engine = Engine::postgres(&server, "soak");
     let made = trued()
         .args(["bench", "fleet", "--repositories", &repositories, "--database-url", &engine.url])
         .output()
         .expect("it runs");
     assert!(made.status.success(), "{}", String::from_utf8_lossy(&made.stderr));
+    // Real ones are called as these are.
+    psql(&engine.url, "UPDATE fileservers SET name = 'memory-' || name");
 
     let (runtime, shutdown) = (Runtime::new().expect("a runtime"), Shutdown::new());
     let manner = Manner { latency: Duration::from_millis(5), ..Manner::default() };
@@ -106,14 +115,19 @@ fn memory_stays_flat_and_no_evaluation_is_late_while_fileservers_come_and_go() {
         let crowd = agents::gather(&db, manner, &shutdown).await.expect("agents");
         (db, crowd)
     });
-    let settings =
-        format!("[goals]\nschedule = \"{schedule}\"\n[fleet]\ngrace = \"3s\"\n[observe]\nperiod = \"2s\"\n");
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 0, &settings);
+    let in_memory = runtime.block_on(fileservers::all(&db)).expect("fileservers");
+    let observe = if is_long { 10 } else { 2 };
+    let settings = format!(
+        "[goals]\nschedule = \"{schedule}\"\n[fleet]\ngrace = \"3s\"\n[observe]\nperiod = \"{observe}s\"\n\
+         [router]\nanonymous_reads = true\nanonymous_writes = true\n"
+    );
+    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, &settings);
+    let client = Client::start(&mut fleet);
     fleet.start_worker();
 
     let since = runtime.block_on(db.now()).expect("a clock");
     let times = [lasts, secs(2 * period + 10), secs(period)];
-    let seen = go_on(&fleet, &crowd, &db, &runtime, times);
+    let seen = go_on(&fleet, &client, &crowd, &in_memory, times);
     let (gap, goal) = runtime.block_on(longest_gap(&db, since));
     let late = (gap - 1_000 * i64::try_from(period).expect("small")).max(0);
     let mut made = 0;
@@ -123,21 +137,23 @@ fn memory_stays_flat_and_no_evaluation_is_late_while_fileservers_come_and_go() {
         made = progress.succeeded;
         if made > 0 { Ok(()) } else { Err(format!("{progress:?}\n{}", fleet.said())) }
     });
-    let [controller, worker] = seen.each_ref().map(|seen| grown(seen));
-    let most = seen.each_ref().map(|seen| seen.iter().max().copied().unwrap_or_default() / 1_024);
+    let memory = PARTS.iter().zip(&seen).map(|(part, seen)| {
+        let most = seen.iter().max().copied().unwrap_or_default() / 1_024;
+        format!("{part} {most} MiB, grown {:.3} times", grown(seen))
+    });
     println!(
-        "soak: {} s, {repositories} repositories, {made} copies made, latest evaluation: {goal} by {late} ms, memory: \
-         controller {} MiB, grown {controller:.3} times; worker {} MiB, grown {worker:.3} times",
+        "soak: {} s, {repositories} repositories, {made} copies made, {} pushes, latest evaluation: {goal} by {late} ms, \
+         memory: {}",
         lasts.as_secs(),
-        most[0],
-        most[1]
+        seen[0].len(),
+        memory.collect::<Vec<_>>().join("; ")
     );
     drop(fleet);
     runtime.block_on(async move {
         db.close().await;
         shutdown.finish(secs(5)).await;
     });
-    assert!(!is_long || controller <= FLAT && worker <= FLAT, "memory grows: see above");
+    assert!(!is_long || seen.iter().all(|seen| grown(seen) <= FLAT), "memory grows: see above");
     assert!(!is_long || late <= 1_000 * i64::try_from(period).expect("small"), "{goal} was late: see above");
 }
 

@@ -48,7 +48,8 @@ fn remove(server: &str, name: &str) {
     }
 }
 
-fn psql(server: &str, statement: &str) -> String {
+/// Runs a statement at a URL, and returns what it said.
+pub fn psql(server: &str, statement: &str) -> String {
     let output = Command::new("psql")
         .args(["-X", "-q", "-A", "-t", "-d", server, "-c", statement])
         .output()
