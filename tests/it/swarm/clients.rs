@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 /// References of its own that each client has in each repository.
 const OWN: usize = 3;
@@ -102,7 +102,7 @@ pub struct Client<'a> {
 }
 
 fn client(store: &Path, arguments: &[&str], seconds: &str) -> Output {
-    Command::new("timeout")
+    let output = Command::new("timeout")
         .args(["-s", "KILL", seconds, "git"])
         .args(arguments)
         .current_dir(store)
@@ -111,7 +111,12 @@ fn client(store: &Path, arguments: &[&str], seconds: &str) -> Output {
         .env("GIT_TERMINAL_PROMPT", "0")
         .stdin(Stdio::null())
         .output()
-        .expect("git runs")
+        .expect("git runs");
+    // Whoever asks a router that is gone without a pause takes the machine from those who could push.
+    if !output.status.success() {
+        std::thread::sleep(Duration::from_millis(200));
+    }
+    output
 }
 
 /// What git's report says of one reference: its exit status alone says nothing.
