@@ -132,8 +132,11 @@ fn read_nonsense(reader: &str, shipped: &[&str], read: fn(&[u8]) -> bool) {
 fn goal_files() {
     read_nonsense("goals", &["goals"], |input| {
         let text = String::from_utf8_lossy(input);
+        // A goal in a file of another name is refused before its query is read.
+        let name = text.lines().find_map(|line| line.strip_prefix("-- goal:")).unwrap_or("probe");
+        let file = format!("{}.sql", name.trim());
         [trued::goal::Engine::Sqlite, trued::goal::Engine::Postgres]
-            .map(|engine| trued::goal::Goal::parse(Path::new("probe.sql"), &text, engine).is_ok())
+            .map(|engine| trued::goal::Goal::parse(Path::new(&file), &text, engine).is_ok())
             .contains(&true)
     });
 }
