@@ -29,6 +29,17 @@ const LONG: Duration = secs(20 * 60);
 /// Unless `TRUED_TEST_CLIENTS` says otherwise.
 const CLIENTS: u64 = 6;
 
+/// A goal, a parameter of it, what that is as shipped, and here.
+type Hurried = (&'static str, &'static str, &'static str, &'static str);
+/// Scrubs, packings and removals of spare copies meet faults again and again: only while these last, or all would never rest.
+const UPKEEP: [Hurried; 3] = [
+    ("replicas-scrubbed", "age", "30d", "30s"),
+    ("replicas-packed", "rest", "10m", "30s"),
+    ("replicas-not-excess", "patience", "1h", "30s"),
+];
+/// A copy that was begun and that nobody wants any more, since an older one is back, is forgotten within the run.
+const UNFINISHED: Hurried = ("changes-finish", "after", "1h", "30s");
+
 fn number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
@@ -56,8 +67,8 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     for n in 0..repositories {
         fleet.done(&["repo", "create", &format!("r{n}"), "--wanted", &WANTED.to_string()]);
     }
-    scrub_often(&fleet, true);
-    finish_soon(&fleet);
+    hurry(&fleet, &UPKEEP, true);
+    hurry(&fleet, &[UNFINISHED], true);
     let routers = (0..ROUTERS).map(|router| fleet.clone_url(router, "{}")).collect();
     let roots = (1..=AGENTS).map(|n| fleet.disk(n).join("root")).collect();
     let common = Common::new(routers, roots, repositories, stale_reads);
@@ -121,21 +132,16 @@ impl Drop for StopAtEnd<'_> {
     }
 }
 
-/// Every copy is scrubbed every half minute, or as seldom as is shipped.
-fn scrub_often(fleet: &Fleet, often: bool) {
-    let file = fleet.directory.join("goals/replicas-scrubbed.sql");
-    let text = std::fs::read_to_string(&file).expect("a goal");
-    let (from, to) = if often { ("30d", "30s") } else { ("30s", "30d") };
-    std::fs::write(&file, text.replace(&format!("age = {from}"), &format!("age = {to}"))).expect("written");
-}
-
-/// A copy that was begun and that nobody wants any more, since an older one is back, is forgotten within this test.
-fn finish_soon(fleet: &Fleet) {
-    let file = fleet.directory.join("goals/changes-finish.sql");
-    let text = std::fs::read_to_string(&file).expect("a goal");
-    let soon = text.replace("after = 1h", "after = 30s");
-    assert_ne!(soon, text, "the goal has another parameter");
-    std::fs::write(&file, soon).expect("written");
+/// Has goals ask for what they ask in hours or weeks after half a minute, or as they are shipped again.
+fn hurry(fleet: &Fleet, goals: &[Hurried], is_on: bool) {
+    for (goal, parameter, shipped, soon) in goals {
+        let file = fleet.directory.join(format!("goals/{goal}.sql"));
+        let text = std::fs::read_to_string(&file).expect("a goal");
+        let (from, to) = if is_on { (shipped, soon) } else { (soon, shipped) };
+        let changed = text.replace(&format!("{parameter} = {from}"), &format!("{parameter} = {to}"));
+        assert_ne!(changed, text, "{goal} has another {parameter}");
+        std::fs::write(&file, changed).expect("written");
+    }
 }
 
 /// The program of faults, until its time is over; all are ended then.
@@ -177,7 +183,7 @@ fn heals(fleet: &mut Fleet, common: &Common, clients: &[Client], faults: usize) 
     fleet.all_count();
     all_whole(fleet, common, within);
     println!("whole after {:?}", began.elapsed());
-    scrub_often(fleet, false);
+    hurry(fleet, &UPKEEP, false);
     let asked = trued::clock::now();
     until("every goal is met", within, || fleet.met_since(asked));
     println!("every goal is met after {:?}", began.elapsed());
