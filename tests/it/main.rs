@@ -46,8 +46,8 @@ mod settling;
 mod soak;
 mod split;
 mod storm;
+#[path = "../support/mod.rs"]
 mod support;
-mod swarm;
 mod tls;
 #[cfg(feature = "otlp")]
 mod traces;

@@ -6,6 +6,7 @@ use crate::support::damage::DAMAGES;
 use crate::support::engine::{Engine, postgres_server};
 use crate::support::fleet::Fleet;
 use crate::support::history;
+use crate::support::process::faketime;
 use crate::support::source::{heavy, small};
 use crate::support::up::{are_whole, assert_whole};
 use crate::support::{is_long, secs, until};
@@ -198,10 +199,4 @@ fn shifted_by(library: &str, shift: &Path) -> Vec<(String, String)> {
         ("DONT_FAKE_MONOTONIC", "1"),
     ];
     environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
-}
-
-pub fn faketime() -> Option<String> {
-    let found = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
-    let path = |place: &str| format!("{place}/faketime/libfaketime.so.1");
-    found.into_iter().map(path).find(|path| Path::new(path).is_file())
 }

@@ -4,7 +4,16 @@
 //! disks and clocks of their own. Nothing that was acknowledged may be missing, old or changed by anybody else, at any time;
 //! when faults stop, every goal is met within [`EVALUATIONS`], copies are equal and sound, and nothing is left over.
 //!
-//! `script/fleet SEED=… MINUTES=…` runs it for as long as one likes; the suite takes a new seed each time.
+//! `script/fleet SEED=… MINUTES=…` runs it for as long as one likes; the suite takes a new seed each time. It is a program
+//! of its own since it keeps two processors busy: beside it, other tests would miss their deadlines.
+
+#![allow(
+    clippy::expect_used,
+    clippy::unwrap_used,
+    clippy::missing_panics_doc,
+    missing_docs,
+    reason = "tests"
+)]
 
 mod clients;
 mod damage;
@@ -13,6 +22,9 @@ mod faults;
 mod ledger;
 mod network;
 mod parts;
+#[allow(dead_code, reason = "tests/it uses the rest")]
+#[path = "../support/mod.rs"]
+mod support;
 
 use crate::support::{secs, until};
 use clients::{Client, Common, SHARED};
@@ -46,7 +58,7 @@ fn number(name: &str) -> Option<u64> {
 
 #[test]
 fn nothing_acknowledged_is_lost_whatever_fails() {
-    if network::runs_inside("swarm::nothing_acknowledged_is_lost_whatever_fails") {
+    if network::runs_inside("nothing_acknowledged_is_lost_whatever_fails") {
         return;
     }
     let seed = number("TRUED_TEST_SEED").unwrap_or_else(|| trued::clock::now().unsigned_abs() % 1_000_000);
@@ -54,7 +66,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     let all = std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some();
     println!("TRUED_TEST_SEED={seed}");
     let directory = tempfile::tempdir().expect("a directory");
-    let clocks = crate::many::faketime();
+    let clocks = support::process::faketime();
     let mut program =
         Program::draw(seed, all, |kind| faults::possible(kind, network::is_inside(), clocks.is_some()));
     println!("faults of this run: {:?}; not to be had here: {:?}", program.kinds, program.lacking);

@@ -11,7 +11,14 @@ pub fn program() -> std::ffi::OsString {
     std::env::var_os("TRUED_TEST_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_trued").into())
 }
 
-/// A command of it.
+/// The library that gives a process another clock, where it is installed.
+pub fn faketime() -> Option<String> {
+    let found = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
+    let path = |place: &str| format!("{place}/faketime/libfaketime.so.1");
+    found.into_iter().map(path).find(|path| std::path::Path::new(path).is_file())
+}
+
+/// A command of the program under test.
 pub fn trued() -> Command {
     let mut command = Command::new(program());
     command.env_remove("TRUED_URL").env_remove("TRUED_TOKEN").env("NO_COLOR", "1");
