@@ -1,4 +1,4 @@
-//! People with git: they push, force, delete, list and clone through any router, and remember what they were told.
+//! People with git: they push, force, delete, list, fetch and clone through any router, and remember what they were told.
 
 use super::disks::{self, QUORUM};
 use super::ledger::{Ended, Link, Register, Seen, Value};
@@ -14,6 +14,9 @@ use std::time::{Duration, Instant};
 /// References of its own that each client has in each repository.
 const OWN: usize = 3;
 pub const SHARED: &str = "refs/heads/shared";
+
+/// Names, and the commits that they name.
+type References = BTreeMap<String, String>;
 
 /// What all clients share.
 pub struct Common {
@@ -149,7 +152,8 @@ impl<'a> Client<'a> {
             match self.chance.below(100) {
                 0..=69 => self.push_own(repository),
                 70..=84 => self.push_shared(repository),
-                85..=96 => drop(self.read(repository)),
+                85..=92 => drop(self.read(repository)),
+                93..=96 => drop(self.fetch(repository)),
                 _ => self.clone(repository),
             }
         }
@@ -228,11 +232,30 @@ impl<'a> Client<'a> {
         self.common.chains[repository].lock().expect("no panic while held").push(link);
     }
 
-    /// Lists what a router shows, and holds it against what is known.
-    fn read(&mut self, repository: usize) -> Option<BTreeMap<String, String>> {
+    /// Lists what a router shows.
+    fn read(&mut self, repository: usize) -> Option<References> {
+        self.look(repository, |store, url| client(store, &["ls-remote", "-q", url], "60"))
+    }
+
+    /// Brings a mirror of its own up to date. Git takes no reference whose objects did not all come.
+    fn fetch(&mut self, repository: usize) -> Option<References> {
+        let mirror = self.store.join(format!("mirror-{repository}"));
+        if !mirror.exists() {
+            git(&self.store, &["init", "-q", "--bare", mirror.to_str().expect("text")]);
+        }
+        self.look(repository, |_, url| {
+            let fetch = ["fetch", "-q", "--prune", "--no-auto-maintenance", url, "+refs/*:refs/*"];
+            let fetched = client(&mirror, &fetch, "60");
+            let list = ["for-each-ref", "--format=%(objectname)\t%(refname)"];
+            if fetched.status.success() { client(&mirror, &list, "60") } else { fetched }
+        })
+    }
+
+    /// Asks any router for references, and holds them against what is known.
+    fn look(&mut self, repository: usize, ask: impl Fn(&Path, &str) -> Output) -> Option<References> {
         let router = self.chance.index(self.common.routers.len());
         let (damaged, began) = (self.common.is_damaged(repository), Instant::now());
-        let output = client(&self.store, &["ls-remote", "-q", &self.common.url(router, repository)], "60");
+        let output = ask(&self.store, &self.common.url(router, repository));
         self.common.reads.fetch_add(1, Ordering::Relaxed);
         if !output.status.success() {
             self.common.failed_reads.fetch_add(1, Ordering::Relaxed);
@@ -240,8 +263,7 @@ impl<'a> Client<'a> {
         }
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
         let seen = text.lines().filter_map(|line| line.split_once('\t'));
-        let seen: BTreeMap<String, String> =
-            seen.map(|(value, name)| (name.to_owned(), value.to_owned())).collect();
+        let seen: References = seen.map(|(value, name)| (name.to_owned(), value.to_owned())).collect();
         if !damaged && !self.common.is_damaged(repository) {
             self.hold(repository, router, &seen);
             let shared = Seen { value: seen.get(SHARED).cloned(), began, router };
@@ -250,7 +272,7 @@ impl<'a> Client<'a> {
         Some(seen)
     }
 
-    fn hold(&self, repository: usize, router: usize, seen: &BTreeMap<String, String>) {
+    fn hold(&self, repository: usize, router: usize, seen: &References) {
         for ((_, reference), register) in
             self.registers.range((repository, String::new())..(repository + 1, String::new()))
         {

@@ -46,7 +46,7 @@ type Hurried = (&'static str, &'static str, &'static str, &'static str);
 /// Scrubs, packings and removals of spare copies meet faults again and again: only while these last, or all would never rest.
 const UPKEEP: [Hurried; 3] = [
     ("replicas-scrubbed", "age", "30d", "30s"),
-    ("replicas-packed", "rest", "10m", "30s"),
+    ("replicas-packed", "rest", "10m", "90s"),
     ("replicas-not-excess", "patience", "1h", "30s"),
 ];
 /// A copy that was begun and that nobody wants any more, since an older one is back, is forgotten within the run.
@@ -144,7 +144,7 @@ impl Drop for StopAtEnd<'_> {
     }
 }
 
-/// Has goals ask for what they ask in hours or weeks after half a minute, or as they are shipped again.
+/// Has goals ask for what they ask in hours or weeks within seconds, or as they are shipped again.
 fn hurry(fleet: &Fleet, goals: &[Hurried], is_on: bool) {
     for (goal, parameter, shipped, soon) in goals {
         let file = fleet.directory.join(format!("goals/{goal}.sql"));
