@@ -186,7 +186,7 @@ impl<'a> Client<'a> {
         let lease = format!("--force-with-lease={reference}:{}", change.0.as_deref().unwrap_or_default());
         let refspec = format!("{}:{reference}", change.1.as_deref().unwrap_or_default());
         // Now and then somebody closes the lid.
-        let patience = if self.chance.percent(2) { "0.2" } else { "60" };
+        let patience = if self.chance.below(100) < 2 { "0.2" } else { "60" };
         let url = self.common.url(router, repository);
         let output = client(&self.store, &["push", "--porcelain", &lease, &url, &refspec], patience);
         let ended = ended(&output, reference);

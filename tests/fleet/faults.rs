@@ -85,7 +85,7 @@ impl Program {
     /// Draws which kinds there are: each in two runs of three, or all of them.
     pub fn draw(seed: u64, all: bool, possible: impl Fn(Kind) -> bool) -> Self {
         let mut chance = Chance::new(seed);
-        let drawn: Vec<Kind> = ALL.into_iter().filter(|_| chance.percent(66) || all).collect();
+        let drawn: Vec<Kind> = ALL.into_iter().filter(|_| chance.below(100) < 66 || all).collect();
         let (mut kinds, lacking): (Vec<Kind>, Vec<Kind>) =
             drawn.into_iter().partition(|kind| possible(*kind));
         if kinds.is_empty() {
@@ -98,7 +98,7 @@ impl Program {
         // Parts fail more often than disks and databases.
         let frequent = [Kind::Kill, Kind::Stop, Kind::Cut];
         let mut kind = self.kinds[self.chance.index(self.kinds.len())];
-        if self.chance.percent(25) {
+        if self.chance.below(100) < 25 {
             let wished = frequent[self.chance.index(frequent.len())];
             kind = if self.kinds.contains(&wished) { wished } else { kind };
         }

@@ -21,9 +21,4 @@ impl Chance {
     pub fn index(&mut self, length: usize) -> usize {
         usize::try_from(self.below(length as u64)).expect("a length")
     }
-
-    /// Whether what happens so often in a hundred times happens now.
-    pub fn percent(&mut self, often: u64) -> bool {
-        self.below(100) < often
-    }
 }
