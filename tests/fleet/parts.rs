@@ -158,8 +158,8 @@ impl Fleet {
         line.push_str(&rest);
         if role != "agent" {
             let direct = format!("{}:{}", self.network.hub(), self.postgres.port);
-            let link = self.link(place, direct.clone());
-            line.extend([" --database-url ", &self.database_url().replace(&direct, &link)]);
+            let through = self.link(place, direct.clone());
+            line.extend([" --database-url ", &self.database_url().replace(&direct, &through)]);
         }
         let arguments = line.split(' ').map(ToOwned::to_owned).collect();
         self.parts.push(Part { name: name.to_owned(), arguments, process: None, past: String::new() });
