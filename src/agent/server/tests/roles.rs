@@ -70,10 +70,12 @@ async fn every_route_asks_for_its_own_action() {
     for (method, path, asked) in ROUTES {
         for role in Role::ALL {
             for granted in Action::ALL {
-                if role.may(*granted) && *granted == asked {
+                let repository = path.contains("repositories").then_some(ID);
+                // Who may have a copy read through may look at what is known of that one.
+                let looks = repository.is_some() && (*granted, asked) == (Action::Verify, Action::Observe);
+                if role.may(*granted) && (*granted == asked || looks) {
                     continue;
                 }
-                let repository = path.contains("repositories").then_some(ID);
                 let grant = grant(*role, *granted, repository, "alpha");
                 let response = agent.ask(method.clone(), path, &grant, "{}").await;
                 assert_eq!(response.status(), 403, "{method} {path}: {role} with {granted}");
