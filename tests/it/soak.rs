@@ -148,13 +148,19 @@ fn memory_stays_flat_and_no_evaluation_is_late_while_fileservers_come_and_go() {
         seen[0].len(),
         memory.collect::<Vec<_>>().join("; ")
     );
+    // A database that is slow has the controller rest between evaluations, and it says so.
+    let warned: Vec<String> =
+        fleet.said().lines().filter(|line| line.contains("WARN")).map(Into::into).collect();
     drop(fleet);
     runtime.block_on(async move {
         db.close().await;
         shutdown.finish(secs(5)).await;
     });
     assert!(!is_long || seen.iter().all(|seen| grown(seen) <= FLAT), "memory grows: see above");
-    assert!(!is_long || late <= 1_000 * i64::try_from(period).expect("small"), "{goal} was late: see above");
+    assert!(
+        !is_long || late <= 1_000 * i64::try_from(period).expect("small"),
+        "{goal} was late: {warned:#?}"
+    );
 }
 
 #[test]
