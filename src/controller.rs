@@ -192,6 +192,8 @@ struct Shared {
     sight: Mutex<Option<brakes::Sight>>,
     /// What the database's clock is ahead of this machine's.
     ahead: AtomicI64,
+    /// Rung when the audit begins anew with the first ids.
+    pass_begun: tokio::sync::Notify,
 }
 
 impl Controller {
@@ -214,6 +216,7 @@ impl Controller {
         keep("observe", |shared, stop| observe::run(shared, stop).boxed());
         keep("press", |shared, stop| press::run(shared, stop).boxed());
         keep("prune", |shared, stop| prune::run(shared, stop).boxed());
+        keep("audit", |shared, stop| audit::run(shared, stop).boxed());
         keep("drains", |shared, stop| drains::run(shared, stop).boxed());
         keep("behind", |shared, stop| behind::run(shared, stop).boxed());
         stop.cancelled().await;
@@ -263,6 +266,7 @@ impl Controller {
             chance: self.chance,
             sight: Mutex::new(None),
             ahead: AtomicI64::new(0),
+            pass_begun: tokio::sync::Notify::new(),
         };
         (Arc::new(shared), self.goals)
     }

@@ -1,12 +1,15 @@
-//! The audit that the suspects miss nothing: the next slice, and what a goal found in it.
+//! The audit that the suspects miss nothing: the next slice, what a goal found in it, and the populations.
 
 use super::metrics::add;
 use super::{Shared, millis};
 use crate::database::suspects::audit::{self, Slice};
+use crate::database::suspects::populations;
 use crate::goal::Goal;
 use crate::model::amount::counted;
 use crate::model::finding::Subject;
 use crate::model::id::EvaluationId;
+use std::sync::Arc;
+use tokio_util::sync::CancellationToken;
 
 /// Exceptions of one evaluation that are asked about again; there are more than these only where much is wrong.
 const EXAMINED: i64 = 100;
@@ -18,9 +21,14 @@ pub(super) async fn rotate(shared: &Shared) {
     if size == 0 {
         return;
     }
-    match audit::rotate(&shared.database, &shared.holder, size, period).await {
-        Ok(Some(slice)) if slice.mended > 0 => mended(shared, slice),
-        Ok(_) => {}
+    match audit::rotate(&shared.database, size, period).await {
+        Ok(None) => {}
+        Ok(Some(slice)) => {
+            mended(shared, slice.mended, "repositories", Some(slice));
+            if slice.after == 0 {
+                shared.pass_begun.notify_one();
+            }
+        }
         Err(error) => {
             let error = &error as &dyn std::error::Error;
             tracing::warn!(error, "the audit of the suspects did not go on");
@@ -28,12 +36,34 @@ pub(super) async fn rotate(shared: &Shared) {
     }
 }
 
-fn mended(shared: &Shared, slice: Slice) {
-    add(&shared.metrics.drift, slice.mended.unsigned_abs());
+/// Counts the populations whenever this controller has begun a pass, until stopped. Beside the goals: they would wait
+/// minutes for it. What fails is tried with the next pass.
+pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+    let db = &shared.database;
+    let once = async || {
+        shared.pass_begun.notified().await;
+        populations::mend(db, &populations::count(db).await?).await
+    };
+    while let Some(done) = stop.run_until_cancelled(once()).await {
+        match done {
+            Ok(many) => mended(&shared, many, "the fleet", None),
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "the audit did not count the populations");
+            }
+        }
+    }
+}
+
+fn mended(shared: &Shared, mended: i64, whose: &str, slice: Option<Slice>) {
+    if mended == 0 {
+        return;
+    }
+    add(&shared.metrics.drift, mended.unsigned_abs());
     tracing::warn!(
         target: "trued::event",
-        kind = "audit.mended", mended = slice.mended, after = slice.after, until = slice.until,
-        "{} of repositories or of the fleet: wrong, and mended now", counted(slice.mended, "count"),
+        kind = "audit.mended", mended, after = slice.map(|one| one.after), until = slice.map(|one| one.until),
+        "{} of {whose}: wrong, and mended now", counted(mended, "count"),
     );
 }
 

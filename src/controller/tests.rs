@@ -36,6 +36,7 @@ macro_rules! on_each_engine {
     )+ };
 }
 
+mod audit;
 mod databases;
 mod edits;
 mod escalation;
@@ -60,18 +61,6 @@ const NONE: &str = "\
 -- schedule: * * * * * *
 
 SELECT 'x' AS key WHERE 1 = 0
-";
-
-/// Its exceptions are not among the suspects.
-const OUTSIDE: &str = "\
--- goal: names-are-short
--- summary: Names are short.
--- subject: repository
--- schedule: * * * * * *
--- scope: suspects
-
-SELECT p.id AS repository_id FROM repositories p
- WHERE p.name <> 'x' AND p.id IN (SELECT repository_id FROM suspect)
 ";
 
 async fn state(stage: &Stage, goal: &str) -> Option<GoalState> {
@@ -299,35 +288,6 @@ async fn a_copy_that_was_put_back_from_a_snapshot_is_flagged_though_its_agent_no
         })
         .await;
     assert_eq!(stage.number("SELECT count(*) FROM inventory").await, 1, "the others are as they were");
-    stop.cancel();
-}
-
-async fn the_audit_finds_what_is_outside_of_a_goals_scope(scratch) {
-    let mut stage = stage(scratch, 3).await;
-    stage.goal("names-are-short", OUTSIDE);
-    stage.repository("a/b", 3, 3).await;
-    let settings = Settings { audit_slice: 1, audit_period: Duration::from_millis(300), ..quick() };
-    let stop = stage.run(settings).await;
-    let drift = "SELECT value FROM counters WHERE name = 'audit_drift'";
-    // The metric follows what is kept: a moment later.
-    stage.until("drift", async |stage| stage.metrics.drift.load(Ordering::Relaxed) == 1).await;
-    assert_eq!(stage.number(drift).await, 1);
-    assert_eq!(stage.number("SELECT count(*) FROM suspect WHERE drift").await, 1);
-    stop.cancel();
-}
-
-async fn a_count_that_went_wrong_is_mended_and_what_it_hid_is_found(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    let hidden = MISSING_COPIES.replace("-- brake: none", "-- brake: none\n-- scope: suspects");
-    let hidden = hidden.replace("p.removed_at IS NULL", "p.id IN (SELECT repository_id FROM suspect)");
-    stage.goal("copies-suffice", &hidden);
-    stage.repository("a/b", 3, 2).await;
-    stage.write("UPDATE repositories SET replica_count = 3, rack_count = 3").await;
-    let settings = Settings { audit_slice: 1, audit_period: Duration::from_millis(300), ..quick() };
-    let stop = stage.run(settings).await;
-    stage.until("a finding", async |stage| stage.number("SELECT count(*) FROM findings").await == 1).await;
-    assert_eq!(stage.number("SELECT replica_count FROM repositories").await, 2);
-    stage.until("drift", async |stage| stage.metrics.drift.load(Ordering::Relaxed) >= 1).await;
     stop.cancel();
 }
 

@@ -7,6 +7,7 @@ use super::transaction::{Tx, retrying, within};
 use super::{Database, Doing, Engine, Pools, Result};
 
 pub mod audit;
+pub mod populations;
 
 /// Changed rows from which new statistics are worth their price.
 const MUCH: u64 = 1_000;

@@ -25,7 +25,7 @@ pub struct Slice {
     pub after: i64,
     /// Up to this one.
     pub until: i64,
-    /// Repositories whose counts were wrong, and populations that were.
+    /// Repositories whose counts were wrong.
     pub mended: i64,
 }
 
@@ -49,12 +49,11 @@ pub async fn drift(db: &Database) -> Result<i64> {
 }
 
 /// Goes on to the next slice of `size` ids when the one before has stood for `period`, and mends the counts of its
-/// repositories; with the first slice of a pass, also the populations. `None`: it is not time yet. A refresh puts
-/// the slice among the suspects. `holder` has the lease of the suspects.
+/// repositories. `None`: it is not time yet. A refresh puts the slice among the suspects.
 ///
 /// # Errors
 /// When the engine fails; then the slice stands.
-pub async fn rotate(db: &Database, holder: &str, size: i64, period: Millis) -> Result<Option<Slice>> {
+pub async fn rotate(db: &Database, size: i64, period: Millis) -> Result<Option<Slice>> {
     let (_, until, at, now) = position(db).await?;
     // A slice that begins in the future began before the clock went back.
     if (0..period).contains(&(now - at)) {
@@ -62,7 +61,7 @@ pub async fn rotate(db: &Database, holder: &str, size: i64, period: Millis) -> R
     }
     let after = if until == END { 0 } else { until };
     let until = upper_bound(db, after, size.max(1)).await?;
-    let mut mended = if after == 0 { retrying!(mend_populations(db, holder).await)? } else { 0 };
+    let mut mended = 0;
     for _ in 0..MENDINGS {
         let wrong = miscounted(db, after, until).await?;
         if wrong.0.is_empty() {
@@ -144,49 +143,6 @@ async fn mend(db: &Database, wrong: &Ids) -> Result<i64> {
     Ok(i64::try_from(mended).unwrap_or(i64::MAX))
 }
 
-/// Counts all there is, once a pass: some seconds at a hundred million replicas, and nobody waits for it. One statement sees
-/// rows and counters as of one moment, and triggers change both in one transaction: so the difference is what is wrong,
-/// whatever is placed meanwhile, and it is added.
-async fn mend_populations(db: &Database, holder: &str) -> Result<i64> {
-    // A fileserver that never held anything has no counter, and needs none.
-    let wrong: Vec<(String, i64)> = on!(db, p => sqlx::query_as(
-        "/* suspects::populations */ WITH held (name, value) AS MATERIALIZED ( \
-           SELECT 'replicas@' || CAST(f.id AS TEXT), \
-                  (SELECT count(*) FROM replicas r WHERE r.fileserver_id = f.id) FROM fileservers f), \
-         counted (name, value) AS ( \
-           SELECT name, value FROM held \
-           UNION ALL SELECT 'replicas', CAST(COALESCE(sum(value), 0) AS BIGINT) FROM held \
-           UNION ALL SELECT 'fileservers', count(*) FROM held \
-           UNION ALL SELECT 'repositories', count(*) FROM repositories) \
-         SELECT n.name, n.value - COALESCE(c.value, 0) FROM counted n LEFT JOIN counters c ON c.name = n.name \
-          WHERE n.value <> COALESCE(c.value, 0)",
-    )
-    .fetch_all(p).await)
-    .doing("counting the populations")?;
-    let mut mended = 0;
-    for (name, difference) in &wrong {
-        mended += i64::from(retrying!(correct(db, holder, name, *difference).await)?);
-    }
-    Ok(mended)
-}
-
-/// One counter in a transaction of its own: whoever changes placements locks several, in an order of their own. Counting
-/// may outlast the lease, and whoever has taken it since finds the same difference: then nothing is added here, and
-/// `false` returned. The lease's row is held meanwhile, so that nobody takes it and counts before this is seen.
-async fn correct(db: &Database, holder: &str, name: &str, difference: i64) -> Result<bool> {
-    let text = db.engine().text(
-        "/* suspects::mend_population, sqlite */ INSERT INTO counters (name, value) \
-         SELECT $1, $2 FROM leases WHERE name = 'suspects' AND holder = $3 \
-             ON CONFLICT (name) DO UPDATE SET value = counters.value + excluded.value",
-        "/* suspects::mend_population, postgres */ INSERT INTO counters (name, value) \
-         SELECT $1, CAST($2 AS BIGINT) FROM leases WHERE name = 'suspects' AND holder = $3 FOR SHARE \
-             ON CONFLICT (name) DO UPDATE SET value = counters.value + excluded.value",
-    );
-    on_writer!(db, p => sqlx::query(text)
-        .bind(name).bind(difference).bind(holder).execute(p).await.map(|done| done.rows_affected() > 0))
-    .doing("mending the populations")
-}
-
 async fn keep(db: &Database, slice: Slice) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* suspects::keep_slice */ UPDATE counters SET value = CASE name WHEN 'audit_after' THEN $1 \
@@ -239,11 +195,14 @@ async fn try_record(db: &Database, repositories: &[i64]) -> Result<()> {
     );
     let ids = Ids(repositories.to_vec());
     within!(&mut tx, c => sqlx::query(text).bind(&ids).execute(c).await.map(drop)).doing(doing)?;
-    let many = i64::try_from(repositories.len()).unwrap_or(i64::MAX);
-    within!(&mut tx, c => sqlx::query(
+    count_drift(&mut tx, i64::try_from(repositories.len()).unwrap_or(i64::MAX)).await?;
+    tx.commit().await
+}
+
+pub(super) async fn count_drift(tx: &mut Tx, many: i64) -> Result<()> {
+    within!(tx, c => sqlx::query(
         "/* suspects::count_drift */ UPDATE counters SET value = value + $1 WHERE name = 'audit_drift'",
     )
     .bind(many).execute(c).await.map(drop))
-    .doing(doing)?;
-    tx.commit().await
+    .doing("counting what the audit found")
 }

@@ -1,9 +1,9 @@
 //! The suspects, and the audit that they miss nothing.
 
 use super::{evaluate, fileservers, make, number, on_each_engine, repository, repository_rows};
-use crate::database::suspects::{Refreshed, audit, refresh};
+use crate::database::suspects::{Refreshed, audit, populations, refresh};
 use crate::database::transaction::{Tx, within};
-use crate::database::{Database, Engine, Pools, leases};
+use crate::database::{Database, Engine, Pools};
 use crate::model::finding::Subject;
 use crate::model::id::RepositoryId;
 
@@ -22,8 +22,11 @@ async fn suspect(db: &Database) -> i64 {
 }
 
 async fn rotate(db: &Database, size: i64) -> audit::Slice {
-    assert!(leases::acquire(db, "suspects", "me", 60_000).await.expect("asked"), "nobody else has it");
-    audit::rotate(db, "me", size, 0).await.expect("rotated").expect("it was time")
+    audit::rotate(db, size, 0).await.expect("rotated").expect("it was time")
+}
+
+async fn recount(db: &Database) -> i64 {
+    populations::mend(db, &populations::count(db).await.expect("counted")).await.expect("mended")
 }
 
 on_each_engine! {
@@ -36,10 +39,10 @@ on_each_engine! {
             assert_eq!(suspect(db).await, size);
             assert_eq!(number(db, "SELECT min(repository_id) FROM suspect").await, ids[first]);
         }
-        let stands = audit::rotate(db, "me", 2, 3_600_000).await.expect("rotated");
+        let stands = audit::rotate(db, 2, 3_600_000).await.expect("rotated");
         assert_eq!(stands, None, "a slice stands for its period");
         make(db, "UPDATE counters SET value = value + 7200000 WHERE name = 'audit_at'").await;
-        let moved = audit::rotate(db, "me", 2, 3_600_000).await.expect("rotated");
+        let moved = audit::rotate(db, 2, 3_600_000).await.expect("rotated");
         assert!(moved.is_some(), "and no longer where the clock went back");
     }
 
@@ -58,7 +61,8 @@ on_each_engine! {
         make(db, "UPDATE repositories SET replica_count = 9 WHERE name = 'r3'").await;
         make(db, "UPDATE counters SET value = value + 7 WHERE name IN ('replicas', 'repositories', 'replicas@1')").await;
         let first = rotate(db, 2).await;
-        assert_eq!((first.after, first.until, first.mended), (0, ids[1], 4), "three populations, and one of the slice");
+        assert_eq!((first.after, first.until, first.mended), (0, ids[1], 1));
+        assert_eq!(recount(db).await, 3);
         let held = crate::database::fileservers::replica_counts(db).await.expect("counts");
         assert_eq!(held.iter().map(|(_, replicas)| *replicas).collect::<Vec<_>>(), [4, 4, 4]);
         assert_eq!(number(db, "SELECT value FROM counters WHERE name = 'replicas'").await, 12);
@@ -68,17 +72,16 @@ on_each_engine! {
         assert_eq!(number(db, "SELECT count(*) FROM repositories WHERE replica_count = 3 AND rack_count = 3").await, 4);
         assert_eq!(audit::drift(db).await.expect("drift"), 5);
         rotate(db, 2).await;
-        assert_eq!(rotate(db, 2).await.mended, 0);
+        assert_eq!((rotate(db, 2).await.mended, recount(db).await), (0, 0));
         assert_eq!(audit::drift(db).await.expect("drift"), 5, "what is right is not counted again");
     }
 
-    async fn who_lost_the_lease_while_counting_leaves_the_mending_to_who_has_it(db) {
+    async fn of_two_who_counted_at_once_one_mends(db) {
         all_well(db, 2).await;
-        rotate(db, 5).await;
-        make(db, "UPDATE counters SET value = value + 7 WHERE name = 'replicas'").await;
-        let late = audit::rotate(db, "late", 5, 0).await.expect("rotated").expect("it was time");
-        assert_eq!(late.mended, 0, "both would take the difference away");
-        assert_eq!(rotate(db, 5).await.mended, 1);
+        make(db, "UPDATE counters SET value = value + 7 WHERE name IN ('replicas', 'repositories')").await;
+        let late = populations::count(db).await.expect("counted");
+        assert_eq!(recount(db).await, 2);
+        assert_eq!(populations::mend(db, &late).await.expect("asked"), 0, "both would take the difference away");
         assert_eq!(number(db, "SELECT value FROM counters WHERE name = 'replicas'").await, 6);
     }
 
@@ -93,9 +96,9 @@ on_each_engine! {
         )
         .execute(c).await.map(drop))
         .expect("counted, and not yet committed");
-        assert_eq!(rotate(db, 5).await.mended, 0);
+        assert_eq!(recount(db).await, 0);
         placing.commit().await.expect("committed");
-        assert_eq!(rotate(db, 5).await.mended, 3, "now they are wrong");
+        assert_eq!(recount(db).await, 3, "now they are wrong");
     }
 
     async fn a_lost_copy_behind_a_wrong_count_is_a_suspect_once_the_audit_came_by(db) {
