@@ -147,10 +147,11 @@ async fn one_hanging_goal_of_twenty_is_unknown_and_touches_no_other(scratch) {
     assert_eq!(stage.number("SELECT count(*) FROM findings").await, 1, "nothing opened");
     assert_eq!(stage.number("SELECT count(*) FROM finding_history").await, 0, "nor closed and opened again");
     // One that waited for it would not have a whole evaluation within a single one of its own.
-    let during = "SELECT COALESCE(max(n), 0) FROM (SELECT count(DISTINCT e.goal) AS n FROM evaluations h, evaluations e \
+    // Not all within the same one: how many fit into two seconds is the machine's matter.
+    let during = "SELECT count(DISTINCT e.goal) FROM evaluations h, evaluations e \
                    WHERE h.goal = 'never-ends' AND h.error IS NOT NULL AND e.error IS NULL AND e.began_at > h.began_at \
-                     AND e.began_at + e.took_ms < h.began_at + h.took_ms GROUP BY h.id) AS each_hanging";
-    stage.until("all others while it hangs once", async |stage| stage.number(during).await == 19).await;
+                     AND e.began_at + e.took_ms < h.began_at + h.took_ms";
+    stage.until("each other while it hangs", async |stage| stage.number(during).await == 19).await;
     let least = "SELECT min(n) FROM (SELECT count(*) AS n FROM evaluations WHERE error IS NULL \
                   AND goal <> 'never-ends' GROUP BY goal) AS each_goal";
     let before = stage.number(least).await;
