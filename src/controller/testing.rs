@@ -283,8 +283,12 @@ impl Stage {
     /// Waits for it, so long as a machine may take that has other things to do.
     pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&Self) -> bool) {
         let holds = async {
+            let mut asked = tokio::time::Instant::now();
             while !is(self).await {
-                tokio::time::sleep(Duration::from_millis(20)).await;
+                // A dear question is asked less often: it takes the processor from what it waits for.
+                let rest = (asked.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_millis(200));
+                tokio::time::sleep(rest).await;
+                asked = tokio::time::Instant::now();
             }
         };
         assert!(tokio::time::timeout(Duration::from_secs(90), holds).await.is_ok(), "never came: {what}");

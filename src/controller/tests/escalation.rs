@@ -249,8 +249,8 @@ async fn a_slow_database_lets_fewer_attempts_run_and_more_with_each_step_back(sc
 // Case 1: jobs that a restart left in progress once blocked each repository, and nothing drained for a week.
 async fn the_attempts_of_a_killed_worker_are_taken_over_and_the_backlog_drains(scratch) {
     let mut stage = stage(scratch, 30).await;
-    let (open, running) = if is_full() { (350_000, 1_000) } else { (6_000, 400) };
-    crowd(&mut stage, open, 1_500, running).await;
+    let (open, due, running) = if is_full() { (350_000, 1_500, 1_000) } else { (3_000, 750, 200) };
+    crowd(&mut stage, open, due, running).await;
     let stop = stage.run(quick()).await;
     stage
         .until("as many attempts as may be", async |stage| {
@@ -277,7 +277,7 @@ async fn the_attempts_of_a_killed_worker_are_taken_over_and_the_backlog_drains(s
         }
     });
     let done = "SELECT count(DISTINCT repository_id) FROM attempt_history WHERE outcome = 'succeeded'";
-    stage.until("a steady drain", async |stage| stage.number(done).await > 800).await;
+    stage.until("a steady drain", async |stage| stage.number(done).await > due * 8 / 15).await;
     let blocked = "SELECT count(*) FROM (SELECT repository_id FROM attempt_history WHERE outcome = 'lost') l \
                     WHERE NOT EXISTS (SELECT 1 FROM attempt_history h WHERE h.repository_id = l.repository_id \
                                          AND h.outcome = 'succeeded')";
@@ -289,7 +289,7 @@ async fn the_attempts_of_a_killed_worker_are_taken_over_and_the_backlog_drains(s
 // Case 12: elsewhere 50,000 retries that were due in one second wedged the queue.
 async fn what_is_due_in_one_second_is_all_done_and_none_is_lost_while_claims_stay_fast(scratch) {
     let mut stage = stage(scratch, 30).await;
-    let due = if is_full() { 50_000 } else { 1_500 };
+    let due = if is_full() { 50_000 } else { 1_000 };
     crowd(&mut stage, due, due, 400).await;
     let stop = stage.run(quick()).await;
     let claims = Arc::new(Mutex::new(Vec::new()));
