@@ -134,7 +134,8 @@ impl Sample {
              WITH RECURSIVE k (i) AS (SELECT 0 UNION ALL SELECT i + 1 FROM k WHERE i < $5 - 1) \
              SELECT id, (SELECT min(id) FROM fileservers) + rack + $4 * (y / 1024 % ($3 / $4 + CASE WHEN rack < $3 % $4 THEN 1 ELSE 0 END)), \
                     'live', version, $9, 1, x % 1000000 >= $6, CASE WHEN x % 1000000 < $6 THEN $8 - 60000 END, bytes, \
-                    $8 - x % 604800000, $8 - y - x % 444516353, CASE WHEN x % 1000000 >= 1000000 - $6 THEN 21 ELSE 1 + x % 19 END, \
+                    $8 - x % 604800000, $8 - y * 2592000000 / 2147483647, \
+                    CASE WHEN x % 1000000 >= 1000000 - $6 THEN 21 ELSE 1 + x % 19 END, \
                     y % 2000, $8 - 3456000000, TRUE \
                FROM (SELECT id, version, bytes, x, y, (id + copy * ($4 / $5) + y % ($4 / $5)) % $4 AS rack \
                        FROM (SELECT id, version, bytes, copy, x, x * x % 2147483647 AS y \
