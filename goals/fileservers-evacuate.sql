@@ -15,15 +15,16 @@
 --
 -- The number of others is asked per replica, not by a GROUP BY: on a fleet that is well
 -- there are none of these, and one that is emptied pays for its own replicas alone.
+--
+-- A slight suspect needs all of its copies, and none is leaving.
+-- The CROSS JOIN makes SQLite begin with the suspects.
 SELECT r.repository_id, r.fileserver_id,
        CASE r.state WHEN 'removing' THEN 300 ELSE 150 END AS priority,
        CASE r.state WHEN 'removing' THEN 'its removal was begun' WHEN 'leaving' THEN 'leaving, and not needed here'
             ELSE 'on a fileserver that is to ' || f.intent || ', and not needed there' END AS reason,
        r.bytes, p.wanted
-  FROM replicas r
-  JOIN fileservers f ON f.id = r.fileserver_id
-  JOIN repositories p ON p.id = r.repository_id
- WHERE r.repository_id IN (SELECT repository_id FROM suspect)
+  FROM suspect s CROSS JOIN replicas r CROSS JOIN fileservers f CROSS JOIN repositories p
+ WHERE NOT s.slight AND r.repository_id = s.repository_id AND f.id = r.fileserver_id AND p.id = r.repository_id
    AND p.removed_at IS NULL AND f.health = 'online'
    AND ((r.state = 'removing'
          AND NOT EXISTS (SELECT 1 FROM attempts a WHERE a.repository_id = r.repository_id AND a.step = 'remove'

@@ -20,13 +20,16 @@
 -- had a second is left to replicas-suffice.
 --
 -- With no good copy there is nothing to copy from, and with one wanted nothing is missing.
+--
+-- A slight suspect has two good copies at least.
+-- The CROSS JOIN makes SQLite begin with the suspects.
 SELECT p.id AS repository_id, 900 AS priority,
        'one good copy of ' || CAST(p.wanted AS TEXT) || ' wanted' AS reason,
        p.bytes, p.wanted, count(*) AS copies
-  FROM repositories p
-  JOIN replicas r ON r.repository_id = p.id
+  FROM suspect s CROSS JOIN repositories p CROSS JOIN replicas r
   JOIN fileservers f ON f.id = r.fileserver_id
- WHERE p.removed_at IS NULL AND p.wanted > 1 AND p.id IN (SELECT repository_id FROM suspect)
+ WHERE NOT s.slight AND p.id = s.repository_id AND r.repository_id = p.id
+   AND p.removed_at IS NULL AND p.wanted > 1
  GROUP BY p.id, p.wanted, p.bytes, p.created_at
 HAVING sum(CASE WHEN r.state IN ('live', 'leaving') AND r.in_sync AND f.health <> 'offline' AND f.empty_since IS NULL
                 THEN 1 ELSE 0 END) = 1

@@ -18,12 +18,15 @@
 --
 -- A copy that is being made takes no place, and has the room that it needs: else the finding
 -- would close as soon as its own repair has begun, and that be given up.
+--
+-- A slight suspect has a copy in each of as many racks as it wants.
+-- The CROSS JOIN makes SQLite begin with the suspects.
 SELECT p.id AS repository_id, 200 AS priority,
        'in ' || CAST(count(DISTINCT c.rack_id) AS TEXT) || CASE count(DISTINCT c.rack_id) WHEN 1 THEN ' rack' ELSE ' racks' END
          || ' with ' || CAST(p.wanted AS TEXT) || ' wanted' AS reason,
        p.bytes, p.wanted, count(DISTINCT c.rack_id) AS racks
-  FROM repositories p JOIN countable_replicas c ON c.repository_id = p.id
- WHERE p.removed_at IS NULL AND p.id IN (SELECT repository_id FROM suspect)
+  FROM suspect s CROSS JOIN repositories p CROSS JOIN countable_replicas c
+ WHERE NOT s.slight AND p.id = s.repository_id AND c.repository_id = p.id AND p.removed_at IS NULL
  GROUP BY p.id, p.wanted, p.bytes
 HAVING count(DISTINCT c.rack_id) < p.wanted
    AND sum(CASE WHEN c.in_sync OR c.out_of_sync_since IS NULL OR c.out_of_sync_since > :now - :patience

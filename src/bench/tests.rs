@@ -1,13 +1,20 @@
 //! Tests of what measuring needs, and of what keeps it cheap: plans.
 
 use super::*;
+use crate::database::scratch::Scratch;
+use crate::database::tests::postgres;
 
 mod behind;
 mod kept;
 mod packed;
 mod plans;
 mod rechecks;
+mod slight;
 mod turns;
+
+async fn engines() -> impl Iterator<Item = Scratch> {
+    [Scratch::sqlite().await.unwrap()].into_iter().chain(postgres().await)
+}
 
 #[test]
 fn every_page_is_measured() {

@@ -95,7 +95,8 @@ async fn drift(
 ) -> crate::database::Result<Option<(u64, Subject)>> {
     let db = &shared.database;
     let slice = audit::slice(db).await?;
-    let mut found = audit::missed(db, &goal.name, evaluation, slice, EXAMINED).await?;
+    let skips_slight = goal.query.words.iter().any(|word| word == "slight");
+    let mut found = audit::missed(db, &goal.name, evaluation, slice, skips_slight, EXAMINED).await?;
     let mut holds = Vec::with_capacity(found.len());
     for subject in found.drain(..) {
         // One that cannot be asked about is taken to hold, as everywhere.

@@ -2,7 +2,8 @@
 //!
 //! Goals join the table and not the view, so that the planner knows its size. Only what
 //! differs is written: in a quiet fleet a refresh writes nothing. Beside what the view
-//! gives it holds the audit's slice, and what the audit found that the view does not give.
+//! gives it holds the audit's slice, and what the audit found that the view does not give;
+//! neither is ever slight, so that every goal looks at them.
 use super::transaction::{Tx, retrying, within};
 use super::{Database, Doing, Engine, Pools, Result};
 
@@ -15,7 +16,7 @@ const MUCH: u64 = 1_000;
 /// What a refresh did.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Refreshed {
-    /// Rows put in.
+    /// Rows put in, or that are slight now or no longer.
     pub added: u64,
     /// Rows taken out.
     pub removed: u64,
@@ -43,8 +44,12 @@ async fn change(db: &Database) -> Result<Refreshed> {
         .doing(doing)?;
     }
     let added = within!(&mut tx, c => sqlx::query(
-        "/* suspects::add */ INSERT INTO suspect (repository_id) \
-         SELECT repository_id FROM suspects EXCEPT SELECT repository_id FROM suspect",
+        "/* suspects::add */ INSERT INTO suspect (repository_id, slight) \
+         SELECT repository_id, slight FROM \
+           (SELECT repository_id, slight AND NOT (repository_id > (SELECT value FROM counters WHERE name = 'audit_after') \
+                     AND repository_id <= (SELECT value FROM counters WHERE name = 'audit_until')) AS slight FROM suspects \
+            EXCEPT SELECT repository_id, slight FROM suspect) AS d WHERE TRUE ORDER BY repository_id \
+             ON CONFLICT (repository_id) DO UPDATE SET slight = excluded.slight WHERE NOT suspect.drift",
     )
     .execute(c).await.map(|done| done.rows_affected()))
     .doing(doing)?;
@@ -52,7 +57,8 @@ async fn change(db: &Database) -> Result<Refreshed> {
         "/* suspects::add_slice */ INSERT INTO suspect (repository_id) SELECT p.id FROM repositories p \
           WHERE p.id > (SELECT value FROM counters WHERE name = 'audit_after') \
             AND p.id <= (SELECT value FROM counters WHERE name = 'audit_until') \
-            AND NOT EXISTS (SELECT 1 FROM suspect s WHERE s.repository_id = p.id)",
+            AND NOT EXISTS (SELECT 1 FROM suspect s WHERE s.repository_id = p.id AND NOT s.slight) \
+             ON CONFLICT (repository_id) DO UPDATE SET slight = FALSE",
     )
     .execute(c).await.map(|done| done.rows_affected()))
     .doing(doing)?;

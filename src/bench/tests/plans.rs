@@ -255,6 +255,27 @@ async fn nothing_reads_a_large_table_whole_on_postgres() {
         let again = plan.recheck_scans.iter();
         broken.extend(again.map(|scan| format!("{name}, before each repair: {}", scan.table)));
     }
+    broken.extend(whole_after_a_loss(&scratch, &source, &mut connection).await);
     assert!(broken.is_empty(), "{broken:#?}");
     scratch.close().await;
+}
+
+/// What goals over suspects really read whole once a fileserver of 300 is lost: one repository in a hundred is a suspect.
+async fn whole_after_a_loss(
+    scratch: &Scratch,
+    source: &Source,
+    connection: &mut PgConnection,
+) -> Vec<String> {
+    let lose = "UPDATE fileservers SET health = 'offline', counts = FALSE WHERE name = 'fs-1'";
+    connection.execute(lose).await.expect("lost");
+    crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
+    connection.execute("ANALYZE suspect, fileservers").await.expect("analyzed");
+    let mut broken = Vec::new();
+    for goal in shipped::shipped(source.engine()).expect("goals").iter().filter(|goal| goal.suspects) {
+        let lines = source.plan(goal).await.expect("a plan").lines;
+        let reads =
+            |line: &&String| LARGE.iter().any(|table| line.contains(&format!("Seq Scan on {table} ")));
+        broken.extend(lines.iter().filter(reads).map(|line| format!("{}, after a loss: {line}", goal.name)));
+    }
+    broken
 }

@@ -1,7 +1,7 @@
 //! Subjects that are rechecked together get the answers that each would get alone.
 
+use super::engines;
 use crate::database::sample::Sample;
-use crate::database::scratch::Scratch;
 use crate::database::tests::postgres;
 use crate::database::{on, on_writer, suspects};
 use crate::goal::session::{Rechecks, Source};
@@ -17,10 +17,6 @@ const DAMAGE: [&str; 2] = [
     "UPDATE fileservers SET counts = FALSE, health = 'offline' WHERE name = 'fs-1'",
     "UPDATE replicas SET verified_at = repository_id, scrubbed_at = repository_id WHERE repository_id % 2 = 0",
 ];
-
-async fn engines() -> impl Iterator<Item = Scratch> {
-    [Scratch::sqlite().await.unwrap()].into_iter().chain(postgres().await)
-}
 
 fn about_keys(source: &Source, rest: &str) -> Arc<Goal> {
     let text = format!("-- goal: x\n-- summary: X.\n-- subject: key\n{rest}\n");

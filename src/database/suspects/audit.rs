@@ -154,8 +154,8 @@ async fn keep(db: &Database, slice: Slice) -> Result<()> {
     .doing("going on to the audit's next slice")
 }
 
-/// Subjects that an evaluation opened findings about in this slice, and whose repositories the view does not give:
-/// at most `limit`. A few may have been put right since.
+/// Subjects that an evaluation opened findings about in this slice, and whose repositories the view does not give
+/// to its goal, which may be one that `skips_slight` suspects: at most `limit`. A few may have been put right since.
 ///
 /// # Errors
 /// When the engine fails.
@@ -164,15 +164,17 @@ pub async fn missed(
     goal: &str,
     evaluation: EvaluationId,
     slice: Slice,
+    skips_slight: bool,
     limit: i64,
 ) -> Result<Vec<Subject>> {
     let subjects: Vec<String> = on!(db, p => sqlx::query_scalar(
         "/* suspects::missed */ SELECT n.subject FROM findings n \
           WHERE n.goal = $1 AND n.opened_evaluation = $2 AND n.repository_id > $3 AND n.repository_id <= $4 \
-            AND NOT EXISTS (SELECT 1 FROM suspects s WHERE s.repository_id = n.repository_id) \
+            AND NOT EXISTS (SELECT 1 FROM suspects s WHERE s.repository_id = n.repository_id AND NOT (s.slight AND $6)) \
           ORDER BY n.id LIMIT $5",
     )
-    .bind(goal).bind(evaluation).bind(slice.after).bind(slice.until).bind(limit).fetch_all(p).await)
+    .bind(goal).bind(evaluation).bind(slice.after).bind(slice.until).bind(limit).bind(skips_slight)
+    .fetch_all(p).await)
     .doing("looking for exceptions that only the audit found")?;
     subjects.iter().map(|text| rows::subject(text)).collect()
 }
@@ -189,9 +191,9 @@ async fn try_record(db: &Database, repositories: &[i64]) -> Result<()> {
     let doing = "recording what the audit found";
     let mut tx = Tx::begin(db).await?;
     let text = tx.engine().text(
-        "/* suspects::mark_drift, sqlite */ UPDATE suspect SET drift = TRUE \
+        "/* suspects::mark_drift, sqlite */ UPDATE suspect SET drift = TRUE, slight = FALSE \
           WHERE repository_id IN (SELECT value FROM json_each($1))",
-        "/* suspects::mark_drift, postgres */ UPDATE suspect SET drift = TRUE WHERE repository_id = ANY($1)",
+        "/* suspects::mark_drift, postgres */ UPDATE suspect SET drift = TRUE, slight = FALSE WHERE repository_id = ANY($1)",
     );
     let ids = Ids(repositories.to_vec());
     within!(&mut tx, c => sqlx::query(text).bind(&ids).execute(c).await.map(drop)).doing(doing)?;

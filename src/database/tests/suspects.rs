@@ -121,7 +121,7 @@ on_each_engine! {
         // A goal whose exceptions are not among the suspects: its scope is wrong.
         let merged = evaluate(db, "a", &repository_rows([ids[1]])).await;
         let slice = audit::slice(db).await.expect("a slice");
-        let missed = audit::missed(db, "a", merged.evaluation, slice, 10).await.expect("missed");
+        let missed = audit::missed(db, "a", merged.evaluation, slice, false, 10).await.expect("missed");
         assert_eq!(missed, [Subject::Repository(RepositoryId(ids[1]))]);
         audit::record(db, &[ids[1]]).await.expect("recorded");
         assert_eq!(audit::drift(db).await.expect("drift"), 1);
@@ -135,6 +135,32 @@ on_each_engine! {
         assert_eq!(suspect(db).await, 2);
     }
 
+    async fn a_suspect_is_slight_while_one_replica_is_amiss_and_the_audit_is_elsewhere(db) {
+        let ids = all_well(db, 2).await;
+        let slight = async || {
+            refresh(db).await.expect("refreshed");
+            number(db, "SELECT count(*) FROM suspect WHERE slight").await
+        };
+        make(db, "UPDATE fileservers SET health = 'offline' WHERE id = 1").await;
+        assert_eq!(slight().await, 2);
+        make(db, "UPDATE fileservers SET counts = FALSE WHERE id = 2").await;
+        assert_eq!(slight().await, 0, "two are amiss");
+        make(db, "UPDATE fileservers SET counts = TRUE WHERE id = 2").await;
+        assert_eq!(slight().await, 2);
+        assert_eq!(refresh(db).await.expect("refreshed"), Refreshed::default());
+        let slice = rotate(db, 1).await;
+        assert_eq!(slight().await, 1, "every goal looks at the slice");
+        let evaluation = evaluate(db, "a", &repository_rows([ids[0]])).await.evaluation;
+        let missed = async |skips| audit::missed(db, "a", evaluation, slice, skips, 10).await.expect("missed").len();
+        assert_eq!((missed(false).await, missed(true).await), (0, 1), "drift of a goal that leaves it out");
+        audit::record(db, &[ids[0]]).await.expect("recorded");
+        make(db, "UPDATE fileservers SET health = 'online'").await;
+        rotate(db, 1).await;
+        assert_eq!((slight().await, suspect(db).await), (0, 2), "well again, and in the slice");
+        make(db, "UPDATE fileservers SET health = 'offline' WHERE id = 1").await;
+        assert_eq!(slight().await, 0, "nor is drift slight");
+    }
+
     async fn what_the_view_gives_is_not_drift(db) {
         let ids = all_well(db, 2).await;
         make(db, "UPDATE repositories SET wanted = 4 WHERE name = 'r1'").await;
@@ -142,7 +168,7 @@ on_each_engine! {
         refresh(db).await.expect("refreshed");
         let merged = evaluate(db, "a", &repository_rows([ids[0]])).await;
         let slice = audit::slice(db).await.expect("a slice");
-        assert!(audit::missed(db, "a", merged.evaluation, slice, 10).await.expect("missed").is_empty());
+        assert!(audit::missed(db, "a", merged.evaluation, slice, false, 10).await.expect("missed").is_empty());
     }
 }
 

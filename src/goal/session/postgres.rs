@@ -184,6 +184,17 @@ async fn bound(connection: &mut PgConnection, timeout: Millis) -> Result<(), sql
     sqlx::raw_sql(run_time(text)).execute(connection).await.map(drop)
 }
 
+/// Has a goal over suspects look them up. As it is installed the server reckons with disks that turn, and with workers
+/// beside the session: from one suspect in some hundred repositories on it then reads all of them, for each goal.
+async fn steer(connection: &mut PgConnection, goal: &Goal) -> Result<(), sqlx::Error> {
+    if !goal.suspects {
+        return Ok(());
+    }
+    let text = "/* goal.steer */ SET LOCAL random_page_cost = 1.1; SET LOCAL seq_page_cost = 1; \
+                SET LOCAL max_parallel_workers_per_gather = 0";
+    sqlx::raw_sql(text).execute(connection).await.map(drop)
+}
+
 async fn close(connection: PgConnection) {
     // What is left of the session ends with its socket, whether or not the server hears a farewell.
     if let Err(error) = connection.close().await {
@@ -262,6 +273,7 @@ async fn stream(
     };
     let population = population(connection, goal, now).await?;
     bound(connection, goal.timeout).await?;
+    steer(connection, goal).await?;
     let arguments = arguments(&bindings(goal, &goal.query, now, Some(&sample(goal)))?)?;
     let head = format!("/* goal.evaluate {} */ SELECT to_jsonb(g)::text FROM (", goal.name);
     let query =

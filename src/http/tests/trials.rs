@@ -20,8 +20,8 @@ pub(super) const RUNNING: &str = "\
 -- brake:      1
 -- population: repositories
 --
--- An example.
-SELECT id AS repository_id, 'few' AS reason FROM repositories WHERE wanted < 3
+-- An example, which no index helps.
+SELECT id AS repository_id, 'few' AS reason FROM repositories WHERE 0 + wanted < 3
 ";
 
 pub(super) async fn fixtures() -> Vec<Fixture> {

@@ -1,7 +1,7 @@
 //! A plan on PostgreSQL: its text and cost as they are, and a second one in which reading a table whole is the last
 //! resort, for what the first would do on a larger fleet.
 
-use super::{Door, Failed, Trace, arguments, bindings, close, explained, open, run_time, sample};
+use super::{Door, Failed, Trace, arguments, bindings, close, explained, open, run_time, sample, steer};
 use crate::goal::Goal;
 use crate::goal::session::plan::{LARGE, MANY, Plan, population, recheck, scans};
 use crate::goal::session::{CHECK_TIMEOUT, Problem};
@@ -26,6 +26,7 @@ pub async fn plan(door: &Door, goal: &Goal, trace: &Trace) -> Result<Plan, Probl
 }
 
 async fn read(connection: &mut PgConnection, goal: &Goal) -> Result<Plan, Failed> {
+    steer(connection, goal).await?;
     let bound = bindings(goal, &goal.query, 0, Some(&sample(goal)))?;
     let head = "EXPLAIN ";
     let text = run_time(format!("{head}{}", goal.query.text));
