@@ -21,12 +21,14 @@
 --
 -- A busy repository has too many packs again before the next evaluation. Without a rest it
 -- would be packed all the time, and each packing would look as if it had not helped.
+--
+-- As a join, PostgreSQL went through all fileservers for each copy: it expects few copies.
 SELECT r.repository_id, r.fileserver_id, 30 AS priority,
        CASE WHEN r.packs > :packs THEN 'in ' || CAST(r.packs AS TEXT) || ' packs'
             WHEN r.loose > :loose THEN 'with ' || CAST(r.loose AS TEXT) || ' loose objects'
             ELSE 'without a bitmap or a commit-graph' END AS reason,
        r.bytes, r.packs, r.loose
-  FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id
+  FROM replicas r
  WHERE (r.packs > 20 OR r.loose > 2000 OR (r.bytes > 67108864 AND NOT r.indexed))
    AND (r.loose > :loose OR (r.bytes > :size AND NOT r.indexed)
         OR (r.packs > :packs
@@ -34,6 +36,7 @@ SELECT r.repository_id, r.fileserver_id, 30 AS priority,
                   WHERE h.repository_id = r.repository_id AND h.finished_at > :now - :rest
                     AND h.destination_id = r.fileserver_id AND h.step = 'repack' AND h.outcome = 'succeeded'
                   LIMIT 1) IS NULL))
-   AND r.in_sync AND r.state = 'live' AND f.health = 'online'
+   AND r.in_sync AND r.state = 'live'
+   AND r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online')
  ORDER BY r.repository_id, r.fileserver_id
  LIMIT :most;

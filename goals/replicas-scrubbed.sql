@@ -14,32 +14,29 @@
 -- was hashed and walked whole then; so a new fleet is not read through on its first day.
 --
 -- At most 20,000 at once: with a hundred million replicas a month's due ones must not become
--- one evaluation's findings. They are the oldest of each fileserver, then the second of each,
--- and so on: a slow one, whose copies wait longest, keeps no other from being scrubbed. Copies
--- that were made at one moment are spread over the hour after it.
-WITH RECURSIVE due (fileserver_id, at) AS (
-  SELECT f.id,
-         (SELECT COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) FROM replicas r
-           WHERE r.fileserver_id = f.id AND r.in_sync AND r.state IN ('live', 'leaving')
-             AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) < :now - :age
-           ORDER BY COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) LIMIT 1)
-    FROM fileservers f WHERE f.health = 'online'
+-- one evaluation's findings. Fileservers take turns as in replicas-verified: a slow one, whose
+-- copies wait longest, keeps no other from being scrubbed. Copies that were made at one moment
+-- are spread over the hour after it.
+WITH RECURSIVE turns (fileserver_id, turn, since, until) AS (
+  SELECT id, 0, CAST(-1 AS BIGINT), CAST(-1 AS BIGINT) FROM fileservers WHERE health = 'online'
   UNION ALL
-  SELECT d.fileserver_id,
+  SELECT t.fileserver_id, t.turn + 1, t.until,
          (SELECT COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) FROM replicas r
-           WHERE r.fileserver_id = d.fileserver_id AND r.in_sync AND r.state IN ('live', 'leaving')
-             AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) > d.at
+           WHERE r.fileserver_id = t.fileserver_id AND r.in_sync AND r.state IN ('live', 'leaving')
+             AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) > t.until
              AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) < :now - :age
-           ORDER BY COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) LIMIT 1)
-    FROM due d WHERE d.at IS NOT NULL
+           ORDER BY COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) LIMIT 1
+          OFFSET (SELECT CASE WHEN :most > count(*) THEN :most / count(*) - 1 ELSE 0 END
+                    FROM fileservers WHERE health = 'online'))
+    FROM turns t WHERE t.until IS NOT NULL
+), taken AS (
+  SELECT * FROM turns WHERE sign(turn) = 1 AND turn BETWEEN 1 AND :most
+   LIMIT (SELECT 2 * count(*) FROM fileservers WHERE health = 'online')
 )
-SELECT w.repository_id, w.fileserver_id, 20 AS priority, 'not scrubbed lately' AS reason,
-       (SELECT r.bytes FROM replicas r
-         WHERE r.repository_id = w.repository_id AND r.fileserver_id = w.fileserver_id) AS bytes,
-       (SELECT r.scrubbed_at FROM replicas r
-         WHERE r.repository_id = w.repository_id AND r.fileserver_id = w.fileserver_id) AS scrubbed_at
-  FROM (SELECT d.fileserver_id,
-               (SELECT r.repository_id FROM replicas r
-                 WHERE r.fileserver_id = d.fileserver_id AND r.in_sync AND r.state IN ('live', 'leaving')
-                   AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) = d.at LIMIT 1) AS repository_id
-          FROM due d WHERE d.at IS NOT NULL LIMIT :most) AS w;
+SELECT r.repository_id, r.fileserver_id, 20 AS priority, 'not scrubbed lately' AS reason, r.bytes, r.scrubbed_at
+  FROM taken t CROSS JOIN replicas r
+ WHERE r.fileserver_id = t.fileserver_id AND r.in_sync AND r.state IN ('live', 'leaving')
+   AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) > t.since
+   AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) <= COALESCE(t.until, :now - :age - 1)
+ ORDER BY t.turn, COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000)
+ LIMIT :most;

@@ -23,35 +23,37 @@
 -- one evaluation's findings. Fewer would not do, for 23,000 of so many become due between two
 -- evaluations.
 --
--- They are the oldest of each fileserver, then the second of each, and so on. The oldest of
--- all might stand on one that was away, is slow or refuses, and nothing else would be looked
--- at until it has caught up. Those that were never verified come first, by their numbers: no
--- moment is as small. Of two that were verified in the same millisecond there, one comes with
--- a later evaluation.
-WITH RECURSIVE due (fileserver_id, at) AS (
-  SELECT f.id,
-         (SELECT COALESCE(r.verified_at, r.repository_id) FROM replicas r
-           WHERE r.fileserver_id = f.id AND r.in_sync AND r.state = 'live'
-             AND COALESCE(r.verified_at, r.repository_id) < :now - :age
-           ORDER BY COALESCE(r.verified_at, r.repository_id) LIMIT 1)
-    FROM fileservers f WHERE f.health = 'online'
+-- Fileservers take turns: each has an equal share of them for its oldest, and what some do
+-- not need goes to the others, share by share. The oldest of all might stand on one that was
+-- away, is slow or refuses, and nothing else would be looked at until it has caught up. Those
+-- that were never verified come first, by their numbers: no moment is as small.
+--
+-- A turn is one stretch of an index; the last one of a fileserver has no `until`. Both
+-- conditions of `taken` say `turn > 0`: so PostgreSQL expects one turn and keeps to that index.
+-- Expecting thirty, it read all replicas.
+WITH RECURSIVE turns (fileserver_id, turn, since, until) AS (
+  SELECT id, 0, CAST(-1 AS BIGINT), CAST(-1 AS BIGINT) FROM fileservers WHERE health = 'online'
   UNION ALL
-  SELECT d.fileserver_id,
+  SELECT t.fileserver_id, t.turn + 1, t.until,
          (SELECT COALESCE(r.verified_at, r.repository_id) FROM replicas r
-           WHERE r.fileserver_id = d.fileserver_id AND r.in_sync AND r.state = 'live'
-             AND COALESCE(r.verified_at, r.repository_id) > d.at
+           WHERE r.fileserver_id = t.fileserver_id AND r.in_sync AND r.state = 'live'
+             AND COALESCE(r.verified_at, r.repository_id) > t.until
              AND COALESCE(r.verified_at, r.repository_id) < :now - :age
-           ORDER BY COALESCE(r.verified_at, r.repository_id) LIMIT 1)
-    FROM due d WHERE d.at IS NOT NULL
+           ORDER BY COALESCE(r.verified_at, r.repository_id) LIMIT 1
+          OFFSET (SELECT CASE WHEN :most > count(*) THEN :most / count(*) - 1 ELSE 0 END
+                    FROM fileservers WHERE health = 'online'))
+    FROM turns t WHERE t.until IS NOT NULL
+), taken AS (
+  SELECT * FROM turns WHERE sign(turn) = 1 AND turn BETWEEN 1 AND :most
+   LIMIT (SELECT 2 * count(*) FROM fileservers WHERE health = 'online')
 )
 SELECT w.repository_id, w.fileserver_id, 50 AS priority,
-       CASE w.at WHEN w.repository_id THEN 'never verified' ELSE 'not verified lately' END AS reason,
-       NULLIF(w.at, w.repository_id) AS verified_at
-  FROM (SELECT d.fileserver_id, d.at,
-               (SELECT r.repository_id FROM replicas r
-                 WHERE r.fileserver_id = d.fileserver_id AND r.in_sync AND r.state = 'live'
-                   AND COALESCE(r.verified_at, r.repository_id) = d.at LIMIT 1) AS repository_id
-          FROM due d WHERE d.at IS NOT NULL LIMIT :most) AS w
+       CASE WHEN w.verified_at IS NULL THEN 'never verified' ELSE 'not verified lately' END AS reason, w.verified_at
+  FROM (SELECT r.repository_id, r.fileserver_id, r.verified_at FROM taken t CROSS JOIN replicas r
+         WHERE r.fileserver_id = t.fileserver_id AND r.in_sync AND r.state = 'live'
+           AND COALESCE(r.verified_at, r.repository_id) > t.since
+           AND COALESCE(r.verified_at, r.repository_id) <= COALESCE(t.until, :now - :age - 1)
+         ORDER BY t.turn, COALESCE(r.verified_at, r.repository_id) LIMIT :most) AS w
  WHERE NOT EXISTS (SELECT 1 FROM inventory i WHERE i.repository_id = w.repository_id
                       AND i.fileserver_id = w.fileserver_id AND i.found <> 'untracked')
 UNION ALL

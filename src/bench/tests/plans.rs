@@ -236,8 +236,7 @@ async fn nothing_reads_a_large_table_whole_on_postgres() {
     let mut broken = Vec::new();
     for one in statements().into_iter().filter(|one| one.is_for(Engine::Postgres)) {
         if one.makes_a_table() {
-            let kept = one.text.replace("ON COMMIT DROP", "");
-            connection.execute(sqlx::AssertSqlSafe(kept)).await.expect("made");
+            connection.execute(sqlx::AssertSqlSafe(one.text)).await.expect("made");
             continue;
         }
         let mut found = BTreeSet::new();
@@ -255,9 +254,27 @@ async fn nothing_reads_a_large_table_whole_on_postgres() {
         let again = plan.recheck_scans.iter();
         broken.extend(again.map(|scan| format!("{name}, before each repair: {}", scan.table)));
     }
+    broken.extend(whole_with_grown_fileservers(&source, &mut connection).await);
     broken.extend(whole_after_a_loss(&scratch, &source, &mut connection).await);
     assert!(broken.is_empty(), "{broken:#?}");
     scratch.close().await;
+}
+
+/// Statuses make the table `fileservers` many times as large as it was when it was analyzed, and PostgreSQL believes in as many
+/// more rows: what the goals that go through all of them read whole then.
+async fn whole_with_grown_fileservers(source: &Source, connection: &mut PgConnection) -> Vec<String> {
+    let grow = "UPDATE pg_class SET reltuples = reltuples * 12 WHERE relname = 'fileservers'";
+    connection.execute(grow).await.expect("grown");
+    let mut broken = Vec::new();
+    let goals = shipped::shipped(source.engine()).expect("goals");
+    for goal in
+        goals.iter().filter(|goal| ["replicas-verified", "replicas-scrubbed"].contains(&goal.name.as_str()))
+    {
+        let lines = source.plan(goal).await.expect("a plan").lines;
+        let whole = lines.iter().filter(|line| line.contains("Seq Scan on replicas "));
+        broken.extend(whole.map(|line| format!("{}, with many statuses: {line}", goal.name)));
+    }
+    broken
 }
 
 /// What goals over suspects really read whole once a fileserver of 300 is lost: one repository in a hundred is a suspect.

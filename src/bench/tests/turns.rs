@@ -15,6 +15,9 @@ const AGED: &str = "UPDATE replicas SET \
      verified_at = repository_id + CASE fileserver_id WHEN (SELECT min(id) FROM fileservers) THEN 1000 ELSE 1000000 END, \
      scrubbed_at = repository_id + CASE fileserver_id WHEN (SELECT min(id) FROM fileservers) THEN 1000 ELSE 1000000 END";
 
+const CAUGHT_UP: &str = "UPDATE replicas SET verified_at = (SELECT now FROM clock), scrubbed_at = (SELECT now FROM clock) \
+     WHERE fileserver_id > (SELECT min(id) FROM fileservers)";
+
 async fn each_has_its_turn(scratch: Scratch) {
     let fleet = Sample { repositories: 40, fileservers: 4, racks: 4, wanted: 3, stale: 0, seed: 1 };
     let db = scratch.database();
@@ -33,6 +36,14 @@ async fn each_has_its_turn(scratch: Scratch) {
         goal.params.insert("most".to_owned(), Value::Integer(1_000));
         let (rows, _) = source.collect(&goal, 1_000).await.unwrap();
         assert_eq!(rows.len(), 120, "{}: all are due", goal.name);
+    }
+    // What the others do not need goes to the one that is behind.
+    on_writer!(db, p => sqlx::query(CAUGHT_UP).execute(p).await.map(drop)).unwrap();
+    for mut goal in shipped::shipped(source.engine()).unwrap() {
+        if looks.contains(&goal.name.as_str()) {
+            goal.params.insert("most".to_owned(), Value::Integer(12));
+            assert_eq!(source.collect(&goal, 100).await.unwrap().0.len(), 12, "{}", goal.name);
+        }
     }
     scratch.close().await;
 }
