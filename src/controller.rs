@@ -256,7 +256,7 @@ impl Controller {
             holder: format!("{}-{:016x}", self.name, self.chance.next()),
             settings: self.settings,
             database: self.database,
-            source: self.source,
+            source: self.source.reusing(),
             repairs: self.repairs,
             agents: self.agents,
             reminders: self.reminders,

@@ -9,6 +9,7 @@ mod kept;
 mod packed;
 mod plans;
 mod rechecks;
+mod sessions;
 mod slight;
 mod turns;
 

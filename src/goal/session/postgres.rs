@@ -1,7 +1,7 @@
-//! A session on PostgreSQL: a connection of its own, one read-only transaction, deadlines kept by the server.
+//! A session on PostgreSQL: a connection that nobody else uses, one read-only transaction, deadlines kept by the server.
 //!
 //! One snapshot holds the moment, the population and the rows. No statement is cached:
-//! after a change of a table a cached plan would fail for ever. Rows come as `jsonb`, so
+//! after a change of a table a cached plan would fail for ever. Rows come as JSON, so
 //! that every type of column can be evidence. A connection that is dropped leaves its
 //! query running until `statement_timeout`; that is why the server has the deadline too.
 
@@ -29,10 +29,12 @@ use sqlx::{
 use std::sync::{Arc, Mutex, PoisonError};
 
 mod entry;
+mod idle;
 pub mod kept;
 pub mod plan;
 
 use entry::{Entry, is_no_entry};
+use idle::Idle;
 
 /// Bytes of one row; a row is a summary for people.
 const MAX_ROW: usize = 64 * 1024;
@@ -50,6 +52,8 @@ pub struct Door {
     fleet: bool,
     /// Where it is now, if it may move.
     host: Option<Arc<Host>>,
+    /// Sessions between two evaluations; none: each is closed.
+    idle: Option<Idle>,
 }
 
 /// Which of the server's sessions a question has, so that it can be ended from outside.
@@ -70,7 +74,7 @@ impl Door {
     pub fn new(options: PgConnectOptions, fleet: bool) -> Self {
         let options = self::options(options);
         let keeper = Entry::new(options.clone().application_name("trued goal keeper"));
-        Self { goals: Entry::new(options), keeper, fleet, host: None }
+        Self { goals: Entry::new(options), keeper, fleet, host: None, idle: None }
     }
 
     /// Sessions log in otherwise; the keeper stays who it is.
@@ -91,6 +95,11 @@ impl Door {
     /// Sessions go where the database is at the time.
     pub fn follow(&mut self, host: Arc<Host>) {
         self.host = Some(host);
+    }
+
+    /// An evaluation leaves its session to the next one.
+    pub fn reuse(&mut self) {
+        self.idle = Some(Idle::default());
     }
 
     fn place(&self) -> Option<(String, u16)> {
@@ -142,8 +151,9 @@ async fn open(door: &Door, timeout: Millis, trace: &Trace) -> Result<PgConnectio
     let opening = async {
         let mut connection = door.goals.connect(door.place()).await?;
         begin(&mut connection, door.fleet, timeout).await?;
-        let text = "/* goal.session */ SELECT pid, backend_start::text FROM pg_stat_activity
-                     WHERE pid = pg_backend_pid()";
+        // Not the view: to plan its joins is dearer than most goals are.
+        let text =
+            "/* goal.session */ SELECT pid, backend_start::text FROM pg_stat_get_activity(pg_backend_pid())";
         trace.set(sqlx::query_as(text).fetch_one(&mut connection).await?);
         Ok(connection)
     };
@@ -184,14 +194,18 @@ async fn bound(connection: &mut PgConnection, timeout: Millis) -> Result<(), sql
     sqlx::raw_sql(run_time(text)).execute(connection).await.map(drop)
 }
 
-/// Has a goal over suspects look them up. As it is installed the server reckons with disks that turn, and with workers
-/// beside the session: from one suspect in some hundred repositories on it then reads all of them, for each goal.
+/// Keeps a goal to one process of the fleet's server, which pushes need too: for some thousand rows, to start more is dearer
+/// than the rows. And has one over suspects look them up: as it is installed the server reckons with disks that turn, and
+/// from one suspect in some hundred repositories on it reads all of them, for each goal.
 async fn steer(connection: &mut PgConnection, goal: &Goal) -> Result<(), sqlx::Error> {
-    if !goal.suspects {
+    let text = if goal.suspects {
+        "/* goal.steer */ SET LOCAL random_page_cost = 1.1; SET LOCAL seq_page_cost = 1; \
+         SET LOCAL max_parallel_workers_per_gather = 0"
+    } else if goal.asks_fleet() {
+        "/* goal.steer */ SET LOCAL max_parallel_workers_per_gather = 0"
+    } else {
         return Ok(());
-    }
-    let text = "/* goal.steer */ SET LOCAL random_page_cost = 1.1; SET LOCAL seq_page_cost = 1; \
-                SET LOCAL max_parallel_workers_per_gather = 0";
+    };
     sqlx::raw_sql(text).execute(connection).await.map(drop)
 }
 
@@ -247,16 +261,16 @@ pub async fn evaluate(
     rows: Taker,
     trace: &Trace,
 ) -> Result<Evaluated, Problem> {
-    let mut connection = open(door, goal.timeout, trace).await?;
-    match stream(&mut connection, door.fleet, goal, now, rows).await {
+    let mut session = idle::take(door, goal.timeout, trace).await?;
+    match stream(&mut session.connection, door.fleet, goal, now, rows).await {
         Ok(evaluated) => {
             // Where rows were left unread the server stops sending when the socket is gone.
             if !evaluated.more {
-                close(connection).await;
+                idle::leave(door, session, trace).await;
             }
             Ok(evaluated)
         }
-        Err(failed) => Err(explained(connection, goal, &goal.query, failed, goal.timeout).await),
+        Err(failed) => Err(explained(session.connection, goal, &goal.query, failed, goal.timeout).await),
     }
 }
 
@@ -275,7 +289,7 @@ async fn stream(
     bound(connection, goal.timeout).await?;
     steer(connection, goal).await?;
     let arguments = arguments(&bindings(goal, &goal.query, now, Some(&sample(goal)))?)?;
-    let head = format!("/* goal.evaluate {} */ SELECT to_jsonb(g)::text FROM (", goal.name);
+    let head = format!("/* goal.evaluate {} */ SELECT row_to_json(g.*)::text FROM (", goal.name);
     let query =
         sqlx::query_with(run_time(format!("{head}{}\n) AS g", goal.query.text)), arguments).persistent(false);
     let mut sending = Sending::new(goal, rows);
@@ -323,7 +337,7 @@ async fn population(connection: &mut PgConnection, goal: &Goal, now: Millis) -> 
         }
         Some(Population::Query(query)) => {
             let arguments = arguments(&bindings(goal, query, now, Some(&sample(goal)))?)?;
-            let head = "/* goal.population */ SELECT to_jsonb(g)::text FROM (";
+            let head = "/* goal.population */ SELECT row_to_json(g.*)::text FROM (";
             let text = run_time(format!("{head}{}\n) AS g", query.text));
             let asked = sqlx::query_scalar_with(text, arguments).persistent(false);
             let row: Option<String> = asked.fetch_optional(connection).await?;

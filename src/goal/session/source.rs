@@ -144,6 +144,15 @@ impl Source {
         self
     }
 
+    /// For who evaluates again and again: an evaluation leaves its session on the fleet's server to the next one.
+    #[must_use]
+    pub fn reusing(mut self) -> Self {
+        if let Place::Postgres(door) = &mut self.fleet {
+            door.reuse();
+        }
+        self
+    }
+
     /// Another database, by the name that goals' headers use.
     ///
     /// # Errors
