@@ -4,7 +4,7 @@
 use super::repositories::{lock, push_is_open};
 use super::transaction::{Tx, retrying, within};
 use super::values::hex;
-use super::{Database, DatabaseError, Doing, Result};
+use super::{Database, DatabaseError, Doing, Engine, Result, on_writer};
 use crate::model::checksum::Checksum;
 use crate::model::fleet::Repository;
 use crate::model::id::{FileserverId, RepositoryId};
@@ -231,6 +231,21 @@ pub async fn begin_copy(
     epoch: i64,
 ) -> Result<Recorded> {
     let doing = "beginning a copy";
+    // Every new row takes the lock on the count of all until its commit. With round trips before that, a whole fleet's copies
+    // waited for each other: so the usual case is one statement, and what follows says why it is not this one.
+    if db.engine() == Engine::Postgres {
+        let made = on_writer!(db, p => sqlx::query(
+            "/* replicas::begin_at_once, postgres */ INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
+             SELECT id, $2, 'creating', (SELECT now FROM clock) FROM repositories \
+              WHERE id = $1 AND repair_epoch = $3 AND removed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED \
+             ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
+        )
+        .bind(repository).bind(fileserver).bind(epoch).execute(p).await.map(|done| done.rows_affected()))
+        .doing(doing)?;
+        if made == 1 {
+            return Ok(Recorded::Written);
+        }
+    }
     let mut tx = Tx::begin(db).await?;
     if let Err(refused) = guard(&mut tx, repository, None, epoch).await? {
         return Ok(refused);
