@@ -3,6 +3,7 @@
 //! The real round, over fileservers of which all were heard and repairs as shipped, but for their rate. After each round
 //! everything that it started is done and due again, so that each has as much to do as the one before.
 
+use crate::bench::processor::resident;
 use crate::bench::{controller, ms};
 use crate::controller::Settings;
 use crate::database::scratch::{Crowd, Scratch};
@@ -102,11 +103,4 @@ async fn finish_all(db: &Database) -> anyhow::Result<()> {
     }
     sample::again(db).await?;
     Ok(Crowd::heard(db).await?)
-}
-
-/// Bytes that the process has in memory.
-fn resident() -> u64 {
-    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
-    let line = text.lines().find(|line| line.starts_with("VmRSS:")).unwrap_or_default();
-    1_024 * line.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0)
 }

@@ -1,4 +1,4 @@
-//! What it costs to evaluate each shipped goal over a sample, as controllers do: a session each, rows read to the end.
+//! What it costs to evaluate each shipped goal over a sample, as controllers do: sessions reset and used again, rows read to the end.
 //!
 //! Evaluated at a moment soon after the one that the sample's times count from, so that the figures of an old sample
 //! are those of a new one. Merging rows into findings is measured apart: [`super::merge`].
@@ -10,7 +10,9 @@ use crate::goal::session::Source;
 use crate::goal::{Goal, shipped};
 use crate::model::Millis;
 use crate::model::finding::Exception;
+use anyhow::Context as _;
 use serde::Serialize;
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
@@ -41,13 +43,32 @@ pub struct Costs {
     pub total: Cost,
 }
 
-/// Evaluates each goal so many times. `only`: those whose names hold this.
+/// The goals of these files, or the shipped ones where none is named.
+///
+/// # Errors
+/// When a file cannot be read, is no goal, or asks another database.
+pub fn chosen(db: &Database, files: &[PathBuf]) -> anyhow::Result<Vec<Goal>> {
+    let engine = Source::new(db.url())?.engine();
+    if files.is_empty() {
+        return Ok(shipped::shipped(engine)?);
+    }
+    let read = |path: &PathBuf| {
+        let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
+        let goal = Goal::parse(path, &text, engine)?;
+        anyhow::ensure!(goal.asks_fleet(), "{} asks another database than the fleet's", path.display());
+        Ok(goal)
+    };
+    files.iter().map(read).collect()
+}
+
+/// Evaluates each goal so many times, after one that is not counted: it brings the goal's pages into memory, where those of
+/// a fleet that is evaluated every two minutes are.
 ///
 /// # Errors
 /// When the database holds no sample, or a goal does not finish.
-pub async fn measure(db: &Database, rounds: u32, only: &str) -> anyhow::Result<Costs> {
+pub async fn measure(db: &Database, rounds: u32, chosen: &[Goal]) -> anyhow::Result<Costs> {
     let now = sample::moment(db).await? + LATER;
-    let source = Source::new(db.url())?;
+    let source = Source::new(db.url())?.reusing();
     let processor = Processor::of(db).await?;
     // The first one fills the table.
     suspects::refresh(db).await?;
@@ -57,7 +78,8 @@ pub async fn measure(db: &Database, rounds: u32, only: &str) -> anyhow::Result<C
     });
     let suspects = suspects.await?;
     let mut goals = Vec::new();
-    for goal in shipped::shipped(source.engine())?.iter().filter(|goal| goal.name.contains(only)) {
+    for goal in chosen {
+        evaluate(&source, goal, now).await?;
         goals.push(repeat(&goal.name, rounds, processor, async || evaluate(&source, goal, now).await).await?);
     }
     goals.sort_by(|one, other| other.median_ms.total_cmp(&one.median_ms));

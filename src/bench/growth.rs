@@ -29,19 +29,21 @@ pub struct Growth {
     pub slope: Option<f64>,
 }
 
-/// Makes a fleet of 300 fileservers in an empty database, and measures.
+/// Makes a fleet of 300 fileservers in an empty database.
+///
+/// # Errors
+/// When the engine fails.
+pub async fn make(db: &Database, repositories: i64, say: impl Fn(i64)) -> anyhow::Result<()> {
+    let sample = Sample { repositories, fileservers: 300, racks: 30, wanted: 3, stale: 100, seed: 1 };
+    Ok(sample.make(db, say).await?)
+}
+
+/// Measures the shipped goals over a fleet of so many repositories.
 ///
 /// # Errors
 /// When the engine fails, or a goal does not finish.
-pub async fn measure(
-    db: &Database,
-    repositories: i64,
-    rounds: u32,
-    say: impl Fn(i64),
-) -> anyhow::Result<Size> {
-    let sample = Sample { repositories, fileservers: 300, racks: 30, wanted: 3, stale: 100, seed: 1 };
-    sample.make(db, say).await?;
-    let costs = Box::pin(goals::measure(db, rounds, "")).await?;
+pub async fn measure(db: &Database, repositories: i64, rounds: u32) -> anyhow::Result<Size> {
+    let costs = Box::pin(goals::measure(db, rounds, &goals::chosen(db, &[])?)).await?;
     Ok(Size { repositories, costs })
 }
 

@@ -7,7 +7,7 @@
 use super::agents::{self, Crowd, Manner};
 use super::apart::Apart;
 use super::meter::{Each, Meter, ratio};
-use super::{enrolment, ms};
+use super::{enrolment, ms, processor};
 use crate::controller::Settings;
 use crate::database::evaluations::{self, EvaluationRow};
 use crate::database::{Database, Engine, fileservers, sample};
@@ -33,8 +33,12 @@ use std::time::{Duration, Instant};
 
 /// The goal that finds too few copies.
 const GOAL: &str = "replicas-suffice";
+/// Goals that always have work: some 230 attempts a second at 38 million, which is one processor.
+const UPKEEP: [&str; 3] = ["replicas-verified.sql", "replicas-scrubbed.sql", "replicas-packed.sql"];
 /// Time between two looks.
 const LOOK: Duration = Duration::from_millis(250);
+/// Between two lines that say how far it is.
+const TELLING: Duration = Duration::from_secs(30);
 /// For the controller to hear of all agents.
 const HEARING: Duration = Duration::from_mins(2);
 /// For its first look at the goal: beside it all copies are counted, as never again for half a day.
@@ -59,6 +63,8 @@ pub struct Loss {
     pub manner: Manner,
     /// Without the repairs' limits.
     pub lifted: bool,
+    /// Whether copies are verified, scrubbed and packed meanwhile.
+    pub upkeep: bool,
     /// Longest time to look on.
     pub within: Duration,
 }
@@ -118,6 +124,8 @@ pub struct Story {
     pub whole: Each,
     /// Whose processors' time that was.
     pub parts: Parts,
+    /// The most that controller, worker and agents together had in memory.
+    pub memory_bytes: u64,
     /// Brakes that held.
     pub brakes: BTreeSet<String>,
     /// The goal's evaluations.
@@ -139,6 +147,9 @@ pub async fn run(db: &Database, loss: &Loss, say: impl Fn(&str)) -> anyhow::Resu
     let shutdown = Shutdown::new();
     let goals = tempfile::tempdir()?;
     shipped::write_shipped(goals.path())?;
+    for name in UPKEEP.iter().filter(|_| !loss.upkeep) {
+        std::fs::remove_file(goals.path().join(name))?;
+    }
     let others = Others { agents: Apart::new("bench-agents")?, worker: Apart::new("bench-worker")? };
     let told = async {
         let (own, manner, tasks) = (apart(db).await?, loss.manner, shutdown.clone());
@@ -173,10 +184,12 @@ async fn join(
 ) -> anyhow::Result<()> {
     let (reminders, nudge) = (Reminders::in_process(), Nudge::new());
     let repairs = Arc::new(if loss.lifted { super::lifted()? } else { library::shipped()? });
+    // More would only stand in the queue, where each round of dispatch reads them.
+    let busy = u32::try_from(2 * loss.concurrency).unwrap_or(u32::MAX).max(1);
     let settings = Settings {
         schedule: loss.schedule.clone().or(Settings::default().schedule),
         grace: loss.grace,
-        in_flight: if loss.lifted { 10_000 } else { Settings::default().in_flight },
+        in_flight: if loss.lifted { busy } else { Settings::default().in_flight },
         ..Settings::default()
     };
     let controller = super::controller(db, goals, &repairs, settings, &reminders, &nudge).await?;
@@ -277,7 +290,8 @@ async fn watch(
     say(&format!("{} fileservers fall silent", ids.len()));
     crowd.darken(ids);
     let (mut story, mut silent, mut first) = (Story::default(), true, None);
-    let mut looked = Duration::ZERO;
+    let (mut looked, mut told) = (Duration::ZERO, Instant::now());
+    let most = kept(db)?;
     while began.elapsed() < loss.within && !is_over(&story, loss) {
         // Looking is to cost a twentieth of what is looked at, at the most.
         tokio::time::sleep(LOOK.max(looked * 20)).await;
@@ -298,27 +312,30 @@ async fn watch(
             first = Some(db.now().await?);
         }
         if let Some(first) = first {
-            note(
-                &mut story,
-                silent_at,
-                first,
-                looks,
-                &sample::progress(db, GOAL, first).await?,
-                db.now().await?,
-                !silent,
-            );
+            let moments = Moments { silent_at, first, now: db.now().await? };
+            note_looks(&mut story, moments, looks, most);
+            // While the backlog is written, to count it again and again would be in its way.
+            if story.backlog_s.is_some() || !silent {
+                note_repairs(&mut story, moments, &sample::progress(db, GOAL, first).await?, !silent);
+            }
         }
         if silent && loss.back_after.is_some() {
             // What is repaired by now is not all: the others of a rack are found silent a few seconds later.
             story.done_s = None;
         }
-        looked = look.elapsed();
+        if told.elapsed() >= TELLING {
+            say(&format!("after {} s: {} repairs done", began.elapsed().as_secs(), story.attempts));
+            told = Instant::now();
+        }
+        // Until the backlog is there, each look is a time that is told.
+        looked = if story.backlog_s.is_some() { look.elapsed() } else { Duration::ZERO };
     }
     (story.each, story.whole) = (meter.each(db, story.attempts).await?, meter.each(db, 1).await?);
     let worker = ms(others.worker.spent().saturating_sub(before.0));
     let agents = ms(others.agents.spent().saturating_sub(before.1));
     let controller = (story.whole.cpu_ms - worker - agents).max(0.0);
     story.parts = Parts { controller, worker, database: story.whole.database_cpu_ms, agents };
+    story.memory_bytes = processor::peak();
     story.of_goals = sample::done(db, silent_at).await?.into_iter().collect();
     Ok(story)
 }
@@ -329,28 +346,35 @@ fn is_over(story: &Story, loss: &Loss) -> bool {
     story.done_s.is_some_and(|done| loss.back_after.is_none() || after(done))
 }
 
-fn note(
-    story: &mut Story,
+/// Findings that are kept of the goal.
+fn kept(db: &Database) -> anyhow::Result<i64> {
+    let goal = super::goals::chosen(db, &[])?.into_iter().find(|goal| goal.name == GOAL);
+    Ok(goal.and_then(|goal| i64::try_from(goal.max_rows).ok()).unwrap_or(i64::MAX))
+}
+
+/// By the database's clock.
+#[derive(Clone, Copy)]
+struct Moments {
     silent_at: Millis,
+    /// When the first evaluation that met the damage began.
     first: Millis,
-    looks: Vec<EvaluationRow>,
-    progress: &sample::Progress,
     now: Millis,
-    back: bool,
-) {
-    let seconds = |at: Millis| ratio(at - first, 1_000);
-    story.waited_s = Some(ratio(first - silent_at, 1_000));
-    story.backlog_s = story.backlog_s.or_else(|| (progress.open > 0).then(|| seconds(now)));
-    story.first_repair_s = progress.started_at.map(seconds);
-    story.attempts = progress.succeeded;
-    if let Some(started) = progress.started_at {
-        story.attempts_per_s = 1_000.0 * ratio(progress.succeeded, now - started);
+}
+
+impl Moments {
+    fn seconds(self, at: Millis) -> f64 {
+        ratio(at - self.first, 1_000)
     }
-    if progress.open == 0 && (progress.succeeded > 0 || back) {
-        story.done_s = story.done_s.or_else(|| Some(seconds(now)));
-    }
+}
+
+fn note_looks(story: &mut Story, at: Moments, looks: Vec<EvaluationRow>, most: i64) {
+    story.waited_s = Some(ratio(at.first - at.silent_at, 1_000));
+    // Of a flood the most urgent are there, and may be repaired, before the others.
+    let opened: i64 = looks.iter().map(|look| look.opened).sum();
+    let whole = looks.iter().any(|look| look.opened > 0 && opened >= look.findings.min(most));
+    story.backlog_s = story.backlog_s.or_else(|| whole.then(|| at.seconds(at.now)));
     let look = |look: EvaluationRow| Look {
-        after_s: seconds(look.began_at),
+        after_s: at.seconds(look.began_at),
         took_ms: look.took_ms,
         findings: look.findings,
         opened: look.opened,
@@ -359,4 +383,15 @@ fn note(
         error: look.error,
     };
     story.evaluations = looks.into_iter().rev().map(look).collect();
+}
+
+fn note_repairs(story: &mut Story, at: Moments, progress: &sample::Progress, back: bool) {
+    story.first_repair_s = progress.started_at.map(|started| at.seconds(started));
+    story.attempts = progress.succeeded;
+    if let Some(started) = progress.started_at {
+        story.attempts_per_s = 1_000.0 * ratio(progress.succeeded, at.now - started);
+    }
+    if progress.open == 0 && (progress.succeeded > 0 || back) {
+        story.done_s = story.done_s.or_else(|| Some(at.seconds(at.now)));
+    }
 }

@@ -82,6 +82,24 @@ pub fn of_threads(name: &str) -> Duration {
     texts.filter_map(|text| numbers(&text, name)).map(|numbers| ticks(&numbers, 11)).sum()
 }
 
+/// Bytes that this process has in memory.
+#[must_use]
+pub fn resident() -> u64 {
+    memory("VmRSS:")
+}
+
+/// The most that it ever had.
+#[must_use]
+pub fn peak() -> u64 {
+    memory("VmHWM:")
+}
+
+fn memory(key: &str) -> u64 {
+    let text = std::fs::read_to_string("/proc/self/status").unwrap_or_default();
+    let line = text.lines().find(|line| line.starts_with(key)).unwrap_or_default();
+    1_024 * line.split_whitespace().nth(1).and_then(|word| word.parse().ok()).unwrap_or(0)
+}
+
 /// The server's ended processes, and those that run.
 fn of_server(pid: i32) -> Option<Duration> {
     let ended = ticks(&stat(&pid.to_string(), "postgres")?, 13);

@@ -8,7 +8,7 @@ use crate::bench::agents::Manner;
 use crate::bench::meter::ratio;
 use crate::bench::{answers, attempts, claims, dispatch, goals, growth, loss, merge, push_cost};
 use crate::config::value;
-use crate::database::sample::Sample;
+use crate::database::sample::{self, Sample};
 use crate::database::scratch::Scratch;
 use crate::database::{Database, fileservers};
 use serde_json::json;
@@ -21,9 +21,11 @@ use std::time::{Duration, Instant};
 pub async fn run(global: &Global, ask: BenchCommand) -> anyhow::Result<Exit> {
     match ask.verb {
         BenchVerb::Fleet(fleet) => make(global, &fleet).await?,
-        BenchVerb::Goals { rounds, only, database } => {
+        BenchVerb::Goals { files, rounds, only, database } => {
             let db = open(global, &database).await?;
-            let costs = goals::measure(&db, rounds, &only).await?;
+            let mut chosen = goals::chosen(&db, &files)?;
+            chosen.retain(|goal| goal.name.contains(&only));
+            let costs = goals::measure(&db, rounds, &chosen).await?;
             output::answer(global.output, &costs, || of_goals(&costs))?;
         }
         BenchVerb::Growth { repositories, rounds, keep, database } => {
@@ -100,6 +102,7 @@ fn lost(ask: &Loss) -> anyhow::Result<loss::Loss> {
         concurrency: ask.concurrency,
         manner,
         lifted: ask.lifted,
+        upkeep: !ask.no_upkeep,
         within: time(&ask.within)?,
     })
 }
@@ -125,26 +128,34 @@ async fn grow(
     named: &Named,
 ) -> anyhow::Result<Vec<growth::Size>> {
     repositories.sort_unstable();
-    let kept = if keep { repositories.pop().zip(Some(empty(global, named).await?)) } else { None };
+    let kept = match repositories.pop_if(|_| keep) {
+        Some(largest) => Some((largest, place(global, named, largest).await?)),
+        None => None,
+    };
     let say = |made| eprintln!("{} repositories", number(made));
     let mut sizes = Vec::new();
     for repositories in repositories {
         let scratch = beside(global, named).await?;
-        sizes.push(growth::measure(scratch.database(), repositories, rounds, say).await?);
+        growth::make(scratch.database(), repositories, say).await?;
+        sizes.push(growth::measure(scratch.database(), repositories, rounds).await?);
         scratch.close().await;
     }
     if let Some((repositories, db)) = kept {
-        sizes.push(growth::measure(&db, repositories, rounds, say).await?);
+        if sample::untouched(&db).await?.is_none() {
+            growth::make(&db, repositories, say).await?;
+        }
+        sizes.push(growth::measure(&db, repositories, rounds).await?);
         db.close().await;
     }
     Ok(sizes)
 }
 
-/// The database that is named, with its tables and without a fleet: said before the others are measured.
-async fn empty(global: &Global, named: &Named) -> anyhow::Result<Database> {
+/// The database that is named, with its tables and without a fleet, or with just this one: said before the others are
+/// measured.
+async fn place(global: &Global, named: &Named, repositories: i64) -> anyhow::Result<Database> {
     let db = migrate::open(&settings::database_url(global, named.database_url.as_deref())?).await?;
     db.migrate().await?;
-    if !fileservers::all(&db).await?.is_empty() {
+    if !fileservers::all(&db).await?.is_empty() && sample::untouched(&db).await? != Some(repositories) {
         return Err(Failure::usage("the database holds a fleet already")
             .hint("name an empty one, or leave --keep away")
             .into());
@@ -336,6 +347,7 @@ fn of_loss(story: &loss::Story) -> String {
         ("CPU s of all: controller, worker", whole(Some(story.parts.controller + story.parts.worker))),
         ("CPU s of all: database", whole(story.parts.database)),
         ("log MB of all", each(story.whole.log_bytes.map(|bytes| bytes / 1e6))),
+        ("most memory, of all three parts", size(i64::try_from(story.memory_bytes).unwrap_or(i64::MAX))),
         ("attempts of each goal", if goals.is_empty() { "none".to_owned() } else { goals.join(", ") }),
         ("brakes that held", if brakes.is_empty() { "none".to_owned() } else { brakes.join(", ") }),
     ];

@@ -68,6 +68,19 @@ pub async fn moment(db: &Database) -> Result<Millis> {
     }
 }
 
+/// How many repositories the database's sample has; none: it holds no sample, or one that a loss was played on.
+///
+/// # Errors
+/// When the engine fails.
+pub async fn untouched(db: &Database) -> Result<Option<i64>> {
+    on!(db, p => sqlx::query_scalar(
+        "/* sample::untouched */ SELECT value FROM counters WHERE name = 'repositories' \
+            AND EXISTS (SELECT 1 FROM fleet WHERE fleet_id = $1) AND NOT EXISTS (SELECT 1 FROM goal_states)",
+    )
+    .bind(NAME).fetch_optional(p).await)
+    .doing("looking how large a sample is")
+}
+
 impl Sample {
     /// Makes it in an empty database, and says after each step how many repositories there are.
     ///

@@ -49,6 +49,10 @@ fn each_measurement_answers_with_its_figures() {
     let growth = bench(&kept, "growth --repositories 300,200 --rounds 1 --keep");
     assert_eq!(whole(&growth, "/sizes/1/repositories"), Some(300));
     assert!(number(&bench(&kept, "goals --rounds 1"), "/total/median_ms") > 0.0, "the largest one is there");
+    let again = bench(&kept, "growth --repositories 300 --rounds 1 --keep");
+    assert_eq!(whole(&again, "/sizes/0/repositories"), Some(300), "and is not made anew");
+    let own = bench(&kept, "goals --rounds 1 goals/writes-settle.sql");
+    assert_eq!(own["goals"].as_array().map(Vec::len), Some(1));
     let merges = bench(&database, "merge --rows 200");
     let written = [0, 1, 3].map(|row| whole(&merges, &format!("/merges/{row}/written")));
     assert_eq!(written, [Some(200), Some(0), Some(200)]);

@@ -2,6 +2,7 @@
 
 use super::{checked_duration, checked_schedule, checked_size};
 use clap::{Args, Subcommand};
+use std::path::PathBuf;
 
 /// `trued bench`
 #[derive(Debug, Args)]
@@ -16,8 +17,11 @@ pub struct BenchCommand {
 pub enum BenchVerb {
     /// Make a fleet to measure, inside an empty database. Agents and disks are not touched.
     Fleet(SampleFleet),
-    /// What each shipped goal costs over such a fleet.
+    /// What each shipped goal costs over such a fleet, or goals of your own.
     Goals {
+        /// Files of goals, instead of the shipped ones.
+        #[arg(value_name = "FILE")]
+        files: Vec<PathBuf>,
         /// Times that each is evaluated.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "N")]
         rounds: u32,
@@ -36,7 +40,8 @@ pub enum BenchVerb {
         /// Times that each goal is evaluated.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "N")]
         rounds: u32,
-        /// Make the largest one in the database itself, which must be empty, and leave it there for other measurements.
+        /// Make the largest one in the database itself, which must be empty, and leave it there for other measurements. One
+        /// of that size that is there already is measured as it is.
         #[arg(long)]
         keep: bool,
         /// The engine.
@@ -162,6 +167,9 @@ pub struct Loss {
     /// Without the repairs' limits.
     #[arg(long)]
     pub lifted: bool,
+    /// Without verifying, scrubbing and packing meanwhile: what is counted is then the repairs' alone.
+    #[arg(long)]
+    pub no_upkeep: bool,
     /// Longest time to look on.
     #[arg(long = "for", default_value = "2h", value_parser = checked_duration, value_name = "DURATION")]
     pub within: String,
