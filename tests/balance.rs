@@ -220,6 +220,7 @@ impl Simulation {
             repair: Some("rebalance".into()),
             last_copies: false,
             began_at,
+            lag_ms: 0,
             backoff_ms: vec![0],
             stuck_after: 12,
             most: 500_000,

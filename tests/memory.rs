@@ -45,6 +45,7 @@ async fn evaluate(scratch: &Scratch, source: &Source, goal: &Goal) -> Merged {
         repair: None,
         last_copies: false,
         began_at: db.now().await.unwrap(),
+        lag_ms: 0,
         backoff_ms: vec![0],
         stuck_after: 3,
         most: i64::try_from(goal.max_rows).unwrap(),

@@ -86,6 +86,7 @@ fn into(began_at: crate::model::Millis) -> MergeInto {
         repair: Some("re-replicate".to_owned()),
         last_copies: false,
         began_at,
+        lag_ms: 0,
         backoff_ms: vec![0, 60_000],
         stuck_after: 3,
         most: 500_000,

@@ -112,11 +112,10 @@ async fn attempt(
     began: Instant,
 ) -> Result<Merged, Failure> {
     let goal = occasion.goal;
-    if goal.suspects {
-        suspects.refresh(occasion.period).await?;
-    }
+    let read = if goal.suspects { suspects.refresh(occasion.period).await? } else { began };
+    let lag_ms = millis(began.saturating_duration_since(read));
     let (rows, batches) = mpsc::channel(BATCHES);
-    let collect = collect(shared, merge_into(shared, goal, began_at), batches);
+    let collect = collect(shared, merge_into(shared, goal, began_at, lag_ms), batches);
     let limit = Duration::from_millis(u64::try_from(goal.timeout).unwrap_or(0)) + GUARD;
     // On the heap: sessions with TLS make these futures large.
     let both = Box::pin(async { tokio::join!(shared.source.evaluate_all(goal, rows), collect) });
@@ -175,7 +174,7 @@ async fn collect(
     Ok(merge)
 }
 
-fn merge_into(shared: &Shared, goal: &Goal, began_at: Millis) -> MergeInto {
+fn merge_into(shared: &Shared, goal: &Goal, began_at: Millis, lag_ms: Millis) -> MergeInto {
     let repair = goal.repair.clone().filter(|_| goal.mode == Mode::Repair);
     let repairs = shared.repairs.now();
     let file = repair.as_ref().and_then(|name| repairs.get(name));
@@ -192,6 +191,7 @@ fn merge_into(shared: &Shared, goal: &Goal, began_at: Millis) -> MergeInto {
         repair,
         last_copies: goal.last_copies,
         began_at,
+        lag_ms,
         backoff_ms,
         stuck_after,
         in_a_row: goal.in_a_row,

@@ -27,18 +27,18 @@ impl Suspects {
     }
 
     /// Makes sure that the set is no older than half the period of the goal that asks (0:
-    /// just made), and never than 30 s. Goals that are due together share one refresh.
+    /// just made), and never than 30 s. Goals that are due together share one refresh. Tells when that began.
     ///
     /// # Errors
     /// When it could not be refreshed; then the goal is unknown, since an old set would
     /// show fewer exceptions than there are.
-    pub(super) async fn refresh(&self, period: Duration) -> Result<(), String> {
+    pub(super) async fn refresh(&self, period: Duration) -> Result<Instant, String> {
         let oldest = OLDEST.min(period / 2);
         let asked = Instant::now();
         let mut last = self.last.lock().await;
         // One that began after we asked is fresh for us, however short the period.
-        if last.is_some_and(|at| at >= asked || at.elapsed() < oldest) {
-            return Ok(());
+        if let Some(at) = last.filter(|at| *at >= asked || at.elapsed() < oldest) {
+            return Ok(at);
         }
         let mut right = Right::new(&self.shared.database, "suspects", &self.shared.holder, PATIENCE);
         let deadline = Instant::now() + PATIENCE;
@@ -57,7 +57,7 @@ impl Suspects {
             Ok(refreshed) => {
                 *last = Some(began);
                 tracing::debug!(refreshed.added, refreshed.removed, "suspects refreshed");
-                Ok(())
+                Ok(began)
             }
             Err(error) => Err(format!("suspects could not be refreshed: {}", sentence(&error))),
         }

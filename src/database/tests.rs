@@ -19,6 +19,7 @@ mod brakes;
 mod dashboards;
 mod drains;
 mod findings;
+mod floods;
 mod history;
 mod inventory;
 mod migrating;
@@ -147,6 +148,7 @@ fn goal(name: &str, began_at: Millis) -> super::findings::MergeInto {
         repair: Some("re-replicate".to_owned()),
         last_copies: false,
         began_at,
+        lag_ms: 0,
         backoff_ms: vec![0, 60_000],
         stuck_after: 3,
         in_a_row: 1,

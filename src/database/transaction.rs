@@ -23,6 +23,9 @@ const BEGIN_LIGHTLY: &str = "BEGIN /* transaction::begin_lightly */; SET LOCAL l
 /// Rows come in as slowly as a goal computes; nobody waits for these locks until [`Tx::write`].
 const BEGIN_LONG: &str = "BEGIN /* transaction::apart */; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '15min'";
+/// The next one on the same connection, bound as after [`Tx::write`].
+const GO_ON: &str = "COMMIT /* transaction::go_on */ AND CHAIN; SET LOCAL lock_timeout = '10s'; \
+     SET LOCAL idle_in_transaction_session_timeout = '15s'";
 
 /// A transaction that may write. Dropped, it is undone.
 #[derive(Debug)]
@@ -149,6 +152,21 @@ impl Tx {
             Self::Sqlite(_) | Self::Apart(_) => Engine::Sqlite,
             Self::Postgres(..) => Engine::Postgres,
         }
+    }
+
+    /// Marks a place in it, or goes back to one. Not on `SQLite`: who has the file's write lock meets nobody.
+    pub(crate) async fn savepoint(&mut self, text: &'static str) -> Result<()> {
+        let Self::Postgres(transaction, leash) = self else { return Ok(()) };
+        let marked = leash.hold(sqlx::query(text).execute(&mut **transaction)).await;
+        marked.map(drop).doing("marking a place in a transaction")
+    }
+
+    /// On a server, makes what it did so far stand, and goes on as a new one that has its temporary tables. On `SQLite` it
+    /// stays one: nobody else could write meanwhile.
+    pub(crate) async fn commit_and_go_on(&mut self) -> Result<()> {
+        let Self::Postgres(transaction, leash) = self else { return Ok(()) };
+        let committed = leash.hold(sqlx::Executor::execute(&mut **transaction, GO_ON)).await;
+        committed.map(drop).doing("committing a transaction")
     }
 
     /// Makes it stand.

@@ -123,6 +123,7 @@ async fn evaluate(db: &Database, many: i64) {
         repair: None,
         last_copies: false,
         began_at: db.now().await.unwrap(),
+        lag_ms: 0,
         backoff_ms: Vec::new(),
         stuck_after: 3,
         in_a_row: 1,

@@ -233,6 +233,7 @@ impl Fleet {
             repair: Some(repair.into()),
             last_copies: false,
             began_at: self.db().now().await.unwrap(),
+            lag_ms: 0,
             backoff_ms: vec![0],
             stuck_after: 9,
             in_a_row: 1,

@@ -2,26 +2,20 @@
 //!
 //! Rows are collected in a temporary table, outside of any lock on what others use, and
 //! merged as a set in one transaction: whoever looks sees the findings before or after,
-//! never half. What did not change is not written.
-//!
-//! The table is filled in the order of arrival and indexed once it is whole: a tree that
-//! is kept while rows come in grows out of the engine's small cache of temporary pages,
-//! and each row is then dearer than the one before.
-use crate::database::transaction::{Tx, within};
-use crate::database::{Database, DatabaseError, Doing, Result};
+//! never half. What did not change is not written. Only a flood of new ones opens in two steps: see `opening`.
+use crate::database::transaction::Tx;
+use crate::database::{Database, DatabaseError, Result};
 use crate::model::Millis;
 use crate::model::brake::Bound;
-use crate::model::finding::{Exception, Hints, Lane, ONCE};
+use crate::model::finding::Exception;
 use crate::model::goal::SubjectKind;
 use crate::model::id::EvaluationId;
-use sqlx::types::Json;
 use tokio::sync::OwnedSemaphorePermit;
 
 mod braking;
+mod incoming;
+mod opening;
 mod set;
-
-/// From so many rows on the planner needs statistics of the temporary table.
-const LARGE: i64 = 1_000;
 
 /// What the merge needs to know of a goal.
 #[derive(Debug, Clone, PartialEq)]
@@ -38,6 +32,8 @@ pub struct MergeInto {
     pub last_copies: bool,
     /// When the evaluation began, by the database's clock.
     pub began_at: Millis,
+    /// So much older than that its rows may be: those of a goal over suspects are as old as these.
+    pub lag_ms: Millis,
     /// Backoff after an ineffective attempt, by their number from 1: milliseconds.
     pub backoff_ms: Vec<Millis>,
     /// Ineffective attempts after which a finding is stuck.
@@ -100,18 +96,6 @@ struct Count {
     at_least: bool,
 }
 
-#[derive(serde::Serialize)]
-struct Incoming<'a> {
-    subject: String,
-    repository_id: Option<i64>,
-    fileserver_id: Option<i64>,
-    lane: i64,
-    priority: i32,
-    reason: Option<&'a str>,
-    hints: Hints,
-    evidence: &'a serde_json::Map<String, serde_json::Value>,
-}
-
 impl Merge {
     /// Begins to collect rows for a goal.
     ///
@@ -135,44 +119,21 @@ impl Merge {
     }
 
     async fn keep(&mut self, rows: &[Exception], known_alone: bool) -> Result<()> {
-        let incoming = self.incoming(rows)?;
-        if incoming.is_empty() {
-            return Ok(());
-        }
-        let goal = self.into.goal.clone();
-        let tx = self.open().await?;
-        let text = tx.engine().text(
-            "/* findings::add, sqlite */ INSERT INTO incoming (subject, repository_id, fileserver_id, lane, \
-                    priority, reason, hints, evidence) \
-             SELECT value->>'subject', value->>'repository_id', value->>'fileserver_id', value->>'lane', \
-                    value->>'priority', value->>'reason', value->'hints', value->'evidence' \
-               FROM json_each($1) WHERE NOT $2 \
-                 OR EXISTS (SELECT 1 FROM findings f WHERE f.goal = $3 AND f.subject = value->>'subject')",
-            "/* findings::add, postgres */ INSERT INTO incoming (subject, repository_id, fileserver_id, lane, \
-                    priority, reason, hints, evidence) \
-             SELECT i.subject, i.repository_id, i.fileserver_id, i.lane, i.priority, i.reason, i.hints, i.evidence \
-               FROM jsonb_to_recordset($1) AS i (subject TEXT, repository_id BIGINT, fileserver_id BIGINT, \
-                       lane BIGINT, priority INTEGER, reason TEXT, hints JSONB, evidence JSONB) \
-              WHERE NOT $2 OR EXISTS (SELECT 1 FROM findings f WHERE f.goal = $3 AND f.subject = i.subject)",
-        );
-        let added =
-            within!(&mut *tx, c => sqlx::query(text).bind(Json(&incoming)).bind(known_alone).bind(goal)
-            .execute(c).await.map(|done| done.rows_affected()))
-            .doing("collecting an evaluation's rows")?;
-        self.count.returned += i64::try_from(incoming.len()).unwrap_or(i64::MAX);
-        self.count.kept += i64::try_from(added).unwrap_or(i64::MAX);
-        Ok(())
-    }
-
-    fn incoming<'a>(&self, rows: &'a [Exception]) -> Result<Vec<Incoming<'a>>> {
-        let wrong = rows.iter().find(|row| row.subject.kind() != self.into.subject);
-        if let Some(row) = wrong {
+        if let Some(row) = rows.iter().find(|row| row.subject.kind() != self.into.subject) {
             return Err(DatabaseError::Refused(format!(
                 "goal {} is about a {}, and returned {}",
                 self.into.goal, self.into.subject, row.subject
             )));
         }
-        Ok(rows.iter().map(|row| Incoming::new(row, self.into.last_copies)).collect())
+        if rows.is_empty() {
+            return Ok(());
+        }
+        let (goal, last_copies) = (self.into.goal.clone(), self.into.last_copies);
+        let known_to = known_alone.then_some(goal.as_str());
+        let added = incoming::add(self.open().await?, rows, last_copies, known_to).await?;
+        self.count.returned += i64::try_from(rows.len()).unwrap_or(i64::MAX);
+        self.count.kept += i64::try_from(added).unwrap_or(i64::MAX);
+        Ok(())
     }
 
     /// The connection with the temporary table, made when it is first needed.
@@ -182,18 +143,7 @@ impl Merge {
         }
         self.permit = self.db.merge_permit().await;
         let mut tx = Tx::apart(&self.db).await?;
-        let text = tx.engine().text(
-            "/* findings::collect, sqlite */ CREATE TEMP TABLE incoming (arrival INTEGER PRIMARY KEY, \
-                    subject TEXT NOT NULL, repository_id BIGINT, fileserver_id BIGINT, lane BIGINT NOT NULL, \
-                    priority INTEGER NOT NULL, reason TEXT, hints TEXT NOT NULL, evidence TEXT NOT NULL)",
-            "/* findings::collect, postgres */ CREATE TEMP TABLE incoming ( \
-                    arrival BIGINT GENERATED ALWAYS AS IDENTITY, \
-                    subject TEXT NOT NULL, repository_id BIGINT, fileserver_id BIGINT, lane BIGINT NOT NULL, \
-                    priority INTEGER NOT NULL, reason TEXT, hints JSONB NOT NULL, evidence JSONB NOT NULL) \
-             ON COMMIT DROP",
-        );
-        within!(&mut tx, c => sqlx::query(text).persistent(false).execute(c).await.map(drop))
-            .doing("making a table for an evaluation's rows")?;
+        incoming::make(&mut tx).await?;
         Ok(self.tx.insert(tx))
     }
 
@@ -215,7 +165,8 @@ impl Merge {
     /// One transaction: new subjects open as far as there is room, subjects not returned close into history, changed
     /// ones change, the rest is not written at all; findings whose succeeded attempt ended before the evaluation
     /// began and that were returned again count one ineffective attempt and back off (or become stuck), unless they have
-    /// more copies than before; the goal's state and the evaluation are written.
+    /// more copies than before; the goal's state and the evaluation are written. Of a flood of new subjects on a server
+    /// it opens the most urgent, and a second one the others.
     ///
     /// # Errors
     /// When a subject came twice (`Refused`, naming it), or an evaluation that began later was merged already
@@ -226,73 +177,18 @@ impl Merge {
         let Some(mut tx) = tx else {
             return Err(DatabaseError::Refused("an evaluation without a table for its rows".to_owned()));
         };
-        index(&mut tx, count.kept).await?;
+        incoming::index(&mut tx, count.kept).await?;
         tx.write().await?;
-        let merged = set::patiently(&mut tx, &into, count, took_ms).await?;
-        tx.commit().await?;
+        let (mut merged, rest) = set::patiently(&mut tx, &into, count, took_ms).await?;
+        if let Some(rest) = rest {
+            tx.commit_and_go_on().await?;
+            // On the heap: few merges come here.
+            merged.opened += Box::pin(opening::rest(tx, &into, &rest)).await;
+        } else {
+            incoming::forget(&mut tx).await?;
+            tx.commit().await?;
+        }
         drop(permit);
         Ok(merged)
     }
-}
-
-impl<'a> Incoming<'a> {
-    fn new(row: &'a Exception, last_copies: bool) -> Self {
-        let fileserver = row.subject.fileserver();
-        let lane = match fileserver {
-            _ if last_copies => Lane::Last,
-            Some(id) => Lane::Fileserver(id),
-            None => Lane::Common,
-        };
-        Self {
-            subject: row.subject.to_string(),
-            repository_id: row.subject.repository().map(|id| id.0),
-            fileserver_id: fileserver.map(|id| id.0),
-            lane: lane.to_sql(),
-            priority: row.priority,
-            reason: row.reason.as_deref(),
-            hints: row.hints.clone(),
-            evidence: &row.evidence,
-        }
-    }
-}
-
-/// Indexes the rows once they are all there, which finds a subject that came twice, and lets the planner know them.
-async fn index(tx: &mut Tx, kept: i64) -> Result<()> {
-    set::savepoint(tx, "SAVEPOINT indexing").await?;
-    let indexed = within!(&mut *tx, c => sqlx::query(
-        "/* findings::index */ CREATE UNIQUE INDEX incoming_by_subject ON incoming (subject)",
-    )
-    .persistent(false).execute(c).await.map(drop));
-    match indexed {
-        Err(error) if is_twice(&error) => return Err(twice(tx).await?),
-        other => other.doing("indexing an evaluation's rows")?,
-    }
-    let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
-    if kept < LARGE {
-        return Ok(());
-    }
-    sqlx::query("/* findings::analyze, postgres */ ANALYZE incoming")
-        .persistent(false)
-        .execute(&mut **transaction)
-        .await
-        .map(drop)
-        .doing("analyzing an evaluation's rows")
-}
-
-/// Whether an index found one value in two rows: PostgreSQL's code, and SQLite's.
-fn is_twice(error: &sqlx::Error) -> bool {
-    let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
-    matches!(code.as_deref(), Some("23505" | "2067"))
-}
-
-/// Which subject it was that came twice.
-async fn twice(tx: &mut Tx) -> Result<DatabaseError> {
-    set::savepoint(tx, "ROLLBACK TO SAVEPOINT indexing").await?;
-    let twice: Option<String> = within!(tx, c => sqlx::query_scalar(
-        "/* findings::twice */ SELECT subject FROM incoming GROUP BY subject HAVING count(*) > 1 LIMIT 1",
-    )
-    .persistent(false).fetch_optional(c).await)
-    .doing("looking for a subject that came twice")?;
-    let subject = twice.as_deref().unwrap_or("a subject");
-    Ok(DatabaseError::Refused(format!("{subject} was returned twice in one evaluation: {ONCE}")))
 }

@@ -205,6 +205,6 @@ mod tests {
             assert_eq!(Index::alone_in(other), None, "{other}");
         }
         let such = POSTGRES.iter().filter(|one| Index::alone_in(one.sql.as_str()).is_some());
-        assert_eq!(such.map(|one| one.version).collect::<Vec<_>>(), [28, 30, 32, 33]);
+        assert_eq!(such.map(|one| one.version).collect::<Vec<_>>(), [28, 30, 32, 33, 37]);
     }
 }

@@ -126,9 +126,9 @@ async fn mend(db: &Database, wrong: &Ids) -> Result<i64> {
     }
     let text = tx.engine().text(
         "/* suspects::mend, sqlite */ UPDATE repositories SET replica_count = c.replicas, rack_count = c.racks \
-           FROM (SELECT p.value AS id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks \
-                   FROM json_each($1) p LEFT JOIN replicas r ON r.repository_id = p.value \
-                   LEFT JOIN fileservers f ON f.id = r.fileserver_id GROUP BY p.value) c \
+           FROM (SELECT j.value AS id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks \
+                   FROM json_each($1) j LEFT JOIN replicas r ON r.repository_id = j.value \
+                   LEFT JOIN fileservers f ON f.id = r.fileserver_id GROUP BY j.value) c \
           WHERE repositories.id = c.id AND (replica_count <> c.replicas OR rack_count <> c.racks)",
         "/* suspects::mend, postgres */ UPDATE repositories SET replica_count = c.replicas, rack_count = c.racks \
            FROM (SELECT p.id, count(r.fileserver_id) AS replicas, count(DISTINCT f.rack_id) AS racks \
@@ -191,9 +191,10 @@ async fn try_record(db: &Database, repositories: &[i64]) -> Result<()> {
     let doing = "recording what the audit found";
     let mut tx = Tx::begin(db).await?;
     let text = tx.engine().text(
-        "/* suspects::mark_drift, sqlite */ UPDATE suspect SET drift = TRUE, slight = FALSE \
-          WHERE repository_id IN (SELECT value FROM json_each($1))",
-        "/* suspects::mark_drift, postgres */ UPDATE suspect SET drift = TRUE, slight = FALSE WHERE repository_id = ANY($1)",
+        "/* suspects::mark_drift, sqlite */ UPDATE suspect SET drift = TRUE, slight = FALSE, amiss_on = NULL, \
+                wanted = NULL, replica_count = NULL WHERE repository_id IN (SELECT value FROM json_each($1))",
+        "/* suspects::mark_drift, postgres */ UPDATE suspect SET drift = TRUE, slight = FALSE, amiss_on = NULL, \
+                wanted = NULL, replica_count = NULL WHERE repository_id = ANY($1)",
     );
     let ids = Ids(repositories.to_vec());
     within!(&mut tx, c => sqlx::query(text).bind(&ids).execute(c).await.map(drop)).doing(doing)?;

@@ -175,6 +175,16 @@ on_each_engine! {
         assert_eq!(number(db, "SELECT count(*) FROM finding_history WHERE ineffective = 3").await, 1);
     }
 
+    async fn rows_that_are_older_than_a_repair_say_nothing_of_its_effect(db) {
+        let rows = repository_rows(1..=1);
+        evaluate(db, "a", &rows).await;
+        repaired(db).await;
+        for (lag_ms, ineffective) in [(3_600_000, 0), (0, 1)] {
+            merge(db, findings::MergeInto { lag_ms, ..goal("a", next_moment(db).await) }, &rows).await;
+            assert_eq!(number(db, "SELECT count(*) FROM findings WHERE ineffective = 1").await, ineffective);
+        }
+    }
+
     async fn one_copy_more_is_an_effect_and_copies_that_come_and_go_are_stuck_at_last(db) {
         let returned = async |countable: i64| {
             let mut rows = repository_rows(1..=1);

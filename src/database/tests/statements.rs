@@ -139,9 +139,8 @@ async fn every_statement_is_prepared_on_postgres() {
     let mut connection = PgConnection::connect(scratch.url()).await.expect("a connection");
     for Statement { label, text } in statements().into_iter().filter(|one| one.is_for(Engine::Postgres)) {
         if text.contains("CREATE TEMP TABLE") {
-            let kept = text.replace("ON COMMIT DROP", "");
             connection
-                .execute(sqlx::AssertSqlSafe(kept))
+                .execute(sqlx::AssertSqlSafe(text))
                 .await
                 .unwrap_or_else(|error| panic!("{label}: {error}"));
         } else {

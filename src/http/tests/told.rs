@@ -42,6 +42,7 @@ async fn merge_about(fixture: &Fixture, goal: &Goal, subjects: impl Iterator<Ite
         repair: goal.repair.clone(),
         last_copies: false,
         began_at: db.now().await.unwrap(),
+        lag_ms: 0,
         backoff_ms: vec![0],
         stuck_after: 3,
         most: 1_000,

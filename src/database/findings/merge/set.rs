@@ -1,7 +1,8 @@
 //! The one transaction in which collected rows and open findings become one.
-use super::{Count, MergeInto, Merged, braking};
+use super::opening::{self, Fresh, open_already};
+use super::{Count, MergeInto, Merged, braking, incoming};
 use crate::database::transaction::{Tx, within};
-use crate::database::{DatabaseError, Doing, Engine, Result, brakes, goals};
+use crate::database::{DatabaseError, Doing, Result, goals};
 use crate::model::Millis;
 use crate::model::amount::counted;
 use crate::model::finding::Deferral;
@@ -9,8 +10,6 @@ use crate::model::goal::GoalState;
 use crate::model::id::EvaluationId;
 use sqlx::types::Json;
 
-/// No moment makes such a finding ready, evaluations do: the end of the year 9999.
-const NOT_BY_TIME: Millis = 253_402_300_799_000;
 /// A moment that is so much later than now was written before the clock went back. What others write while a statement
 /// runs is later by less.
 const AHEAD: Millis = 60_000;
@@ -18,34 +17,33 @@ const AHEAD: Millis = 60_000;
 const TRIES: u32 = 4;
 
 /// Merges; where another transaction was in the way, the rows that were collected are kept and it is tried again.
+/// Tells what is still to be opened, if any.
 pub(super) async fn patiently(
     tx: &mut Tx,
     into: &MergeInto,
     count: Count,
     took_ms: Millis,
-) -> Result<Merged> {
+) -> Result<(Merged, Option<Fresh>)> {
     let mut tried = 0;
     loop {
-        savepoint(tx, "SAVEPOINT merge").await?;
+        tx.savepoint("SAVEPOINT merge").await?;
         match merge(tx, into, count, took_ms).await {
             Err(error) if error.is_collision() && tried < TRIES => {
                 tried += 1;
-                savepoint(tx, "ROLLBACK TO SAVEPOINT merge").await?;
+                tx.savepoint("ROLLBACK TO SAVEPOINT merge").await?;
             }
             result => return result,
         }
     }
 }
 
-pub(super) async fn savepoint(tx: &mut Tx, text: &'static str) -> Result<()> {
-    if tx.engine() == Engine::Sqlite {
-        return Ok(()); // it has the file's write lock: nobody can be in the way
-    }
-    within!(tx, c => sqlx::query(text).execute(c).await.map(drop)).doing("marking a place in a merge")
-}
-
-async fn merge(tx: &mut Tx, into: &MergeInto, count: Count, took_ms: Millis) -> Result<Merged> {
-    plan_for_sets(tx).await?;
+async fn merge(
+    tx: &mut Tx,
+    into: &MergeInto,
+    count: Count,
+    took_ms: Millis,
+) -> Result<(Merged, Option<Fresh>)> {
+    incoming::plan_for_sets(tx).await?;
     let (now, number) = lock_goal(tx, into).await?;
     set_back(tx, into, now).await?;
     let evaluation = begin_evaluation(tx, into, count, took_ms).await?;
@@ -56,27 +54,12 @@ async fn merge(tx: &mut Tx, into: &MergeInto, count: Count, took_ms: Millis) -> 
     judge(tx, into, now).await?;
     ripen(tx, into, number).await?;
     let brake = braking::look(tx, into, count.returned, now).await?;
-    let room = room(tx, into, count).await?;
-    let fresh = Fresh { evaluation, now, number, brake, room };
-    let opened = open(tx, into, &fresh).await?;
+    let fresh = Fresh { evaluation, now, number, brake };
+    let (opened, all) = opening::first(tx, into, count, &fresh).await?;
     let Count { returned, at_least, .. } = count;
     let merged = Merged { evaluation, returned, at_least, opened, closed, changed };
     end_evaluation(tx, into, &merged, took_ms).await?;
-    Ok(merged)
-}
-
-/// `PostgreSQL` learns late how many findings a goal has: by what it knew, it looked each of 380,000 rows up, three
-/// times. Both sides of these joins are whole sets, so they are hashed whatever it believes.
-async fn plan_for_sets(tx: &mut Tx) -> Result<()> {
-    let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
-    sqlx::query(
-        "/* findings::plan, postgres */ SELECT set_config('enable_nestloop', 'off', true), \
-                set_config('work_mem', '64MB', true), set_config('jit', 'off', true)",
-    )
-    .execute(&mut **transaction)
-    .await
-    .map(drop)
-    .doing("beginning a merge")
+    Ok((merged, (!all).then_some(fresh)))
 }
 
 /// Locks the goal's row, so that two evaluations of one goal are merged one after the other, and not one that
@@ -210,15 +193,15 @@ async fn advance(tx: &mut Tx, into: &MergeInto, now: Millis) -> Result<()> {
     .doing("looking which repairs came nearer to their goal")
 }
 
-/// What was repaired before the evaluation began and was returned all the same: the attempt was ineffective.
+/// What was repaired before the evaluation's facts were read and was returned all the same: the attempt was ineffective.
 /// There are as many statements as different counts, and those that were never repaired are not looked at.
 async fn judge(tx: &mut Tx, into: &MergeInto, now: Millis) -> Result<()> {
-    let doing = "judging repaired findings";
+    let (doing, before) = ("judging repaired findings", into.began_at - into.lag_ms);
     let counts: Vec<i32> = within!(&mut *tx, c => sqlx::query_scalar(
         "/* findings::repaired */ SELECT DISTINCT ineffective FROM findings \
           WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at < $2 ORDER BY ineffective",
     )
-    .bind(&into.goal).bind(into.began_at).fetch_all(c).await)
+    .bind(&into.goal).bind(before).fetch_all(c).await)
     .doing(doing)?;
     for count in counts {
         let (state, deferral, next_at) = verdict(into, count + 1, now);
@@ -228,7 +211,7 @@ async fn judge(tx: &mut Tx, into: &MergeInto, now: Millis) -> Result<()> {
               WHERE goal = $1 AND repaired_at IS NOT NULL AND repaired_at < $2 AND ineffective = $3 \
                 AND EXISTS (SELECT 1 FROM incoming i WHERE i.subject = findings.subject)",
         )
-        .bind(&into.goal).bind(into.began_at).bind(count).bind(state).bind(Json(&deferral)).bind(next_at)
+        .bind(&into.goal).bind(before).bind(count).bind(state).bind(Json(&deferral)).bind(next_at)
         .execute(c).await.map(drop))
         .doing(doing)?;
     }
@@ -246,22 +229,6 @@ fn verdict(into: &MergeInto, ineffective: i32, now: Millis) -> (&'static str, De
     ("waiting", Deferral::CoolingDown { until: Some(now + wait) }, now + wait)
 }
 
-/// How many findings may be opened: whoever is open and was returned keeps its place, the rest is for new ones.
-async fn room(tx: &mut Tx, into: &MergeInto, count: Count) -> Result<i64> {
-    let open = open_already(tx, into).await?;
-    // What was not returned is closed by now. So if as many are open as were returned, they are the same.
-    let same = !count.at_least && open == count.kept;
-    Ok(if same { 0 } else { (into.most - open).max(0) })
-}
-
-async fn open_already(tx: &mut Tx, into: &MergeInto) -> Result<i64> {
-    within!(tx, c => sqlx::query_scalar(
-        "/* findings::open_already */ SELECT count(*) FROM findings WHERE goal = $1",
-    )
-    .bind(&into.goal).fetch_one(c).await)
-    .doing("counting the open findings of a goal")
-}
-
 /// What has been returned by as many evaluations in a row as its goal asks for may start.
 async fn ripen(tx: &mut Tx, into: &MergeInto, number: i64) -> Result<()> {
     within!(tx, c => sqlx::query(
@@ -271,55 +238,6 @@ async fn ripen(tx: &mut Tx, into: &MergeInto, number: i64) -> Result<()> {
     )
     .bind(&into.goal).bind(number).bind(into.in_a_row <= 1).execute(c).await.map(drop))
     .doing("looking which findings have lasted")
-}
-
-/// What findings that open now have in common.
-struct Fresh {
-    evaluation: EvaluationId,
-    now: Millis,
-    number: i64,
-    brake: Option<String>,
-    room: i64,
-}
-
-impl Fresh {
-    /// State, deferral, `ripe_at` and `next_at` of those that no lane of last copies passes.
-    fn first(&self, into: &MergeInto) -> (&'static str, Option<Deferral>, Option<i64>, Millis) {
-        if into.repair.is_none() {
-            return ("waiting", None, None, self.now);
-        }
-        if into.in_a_row > 1 {
-            let evaluations = i64::from(into.in_a_row);
-            let until = self.number + evaluations - 1;
-            return ("waiting", Some(Deferral::Ripening { evaluations, until }), Some(until), NOT_BY_TIME);
-        }
-        match &self.brake {
-            Some(name) => ("held", Some(brakes::braked(name)), None, self.now),
-            None => ("ready", None, None, self.now),
-        }
-    }
-}
-
-async fn open(tx: &mut Tx, into: &MergeInto, fresh: &Fresh) -> Result<i64> {
-    if fresh.room == 0 {
-        return Ok(0);
-    }
-    let (state, deferral, ripe_at, next_at) = fresh.first(into);
-    let held_by = fresh.brake.as_ref().filter(|_| state == "held");
-    let opened = within!(tx, c => sqlx::query(
-        "/* findings::open */ INSERT INTO findings (goal, subject, repository_id, fileserver_id, repair, lane, \
-                priority, reason, hints, evidence, opened_at, opened_evaluation, state, held_by, deferral, ripe_at, \
-                next_at) \
-         SELECT $1, i.subject, i.repository_id, i.fileserver_id, CAST($2 AS TEXT), i.lane, i.priority, i.reason, \
-                i.hints, i.evidence, $3, $4, $5, CAST($6 AS TEXT), $7, CAST($8 AS BIGINT), $9 \
-           FROM incoming i \
-          WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.goal = $1 AND f.subject = i.subject) LIMIT $10",
-    )
-    .bind(&into.goal).bind(&into.repair).bind(fresh.now).bind(fresh.evaluation).bind(state).bind(held_by)
-    .bind(deferral.as_ref().map(Json)).bind(ripe_at).bind(next_at).bind(fresh.room).persistent(false)
-    .execute(c).await.map(|done| done.rows_affected()))
-    .doing("opening findings")?;
-    Ok(i64::try_from(opened).unwrap_or(i64::MAX))
 }
 
 async fn end_evaluation(tx: &mut Tx, into: &MergeInto, merged: &Merged, took_ms: Millis) -> Result<()> {

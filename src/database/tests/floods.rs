@@ -1,0 +1,65 @@
+//! A flood of new findings on a server: the most urgent stand before the others are written.
+
+use super::{evaluate, goal, make, merge, number, postgres, repository_rows};
+use crate::database::Database;
+use crate::database::findings::{BrakeAt, MergeInto};
+use crate::model::brake::Bound;
+use crate::model::finding::Exception;
+
+const ROWS: i64 = 50_100;
+const TRANSACTIONS: &str = "SELECT count(DISTINCT CAST(xmin AS TEXT)) FROM findings";
+
+/// The urgent ones come last.
+fn flood() -> Vec<Exception> {
+    let mut rows = repository_rows(1..=ROWS);
+    rows.iter_mut().rev().take(10).for_each(|row| row.priority = 900);
+    rows
+}
+
+/// Stands for a controller that dies, or a database that goes away, between the two.
+async fn refuse_the_rest(db: &Database) {
+    let text = "CREATE FUNCTION refuse() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+                IF EXISTS (SELECT FROM findings) THEN RAISE 'not now'; END IF; RETURN NULL; END $$";
+    make(db, text).await;
+    make(db, "CREATE TRIGGER refuse BEFORE INSERT ON findings EXECUTE FUNCTION refuse()").await;
+}
+
+#[tokio::test]
+async fn a_flood_opens_whole_in_two_steps() {
+    let Some(scratch) = postgres().await else { return };
+    let db = scratch.database();
+    assert_eq!(evaluate(db, "a", &flood()).await.opened, ROWS);
+    assert_eq!(number(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, ROWS);
+    assert_eq!(number(db, "SELECT opened FROM evaluations").await, ROWS);
+    assert_eq!(number(db, TRANSACTIONS).await, 2);
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn where_the_second_step_fails_the_most_urgent_stand_and_the_next_evaluation_opens_the_others() {
+    let Some(scratch) = postgres().await else { return };
+    let db = scratch.database();
+    refuse_the_rest(db).await;
+    let merged = evaluate(db, "a", &flood()).await;
+    assert_eq!((merged.returned, merged.opened), (ROWS, 5_000));
+    assert_eq!(number(db, "SELECT count(*) FROM findings WHERE priority = 900").await, 10);
+    assert_eq!(number(db, "SELECT findings FROM goal_states").await, ROWS);
+    // Whichever connection still has that table of rows, it has its turn among these.
+    for _ in 0..20 {
+        assert_eq!(evaluate(db, "b", &[]).await.returned, 0);
+    }
+    make(db, "DROP TRIGGER refuse ON findings").await;
+    assert_eq!(evaluate(db, "a", &flood()).await.opened, ROWS - 5_000);
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn nothing_of_a_flood_that_a_brake_holds_gets_ahead() {
+    let Some(scratch) = postgres().await else { return };
+    let db = scratch.database();
+    let brake = Some(BrakeAt { bound: Bound { count: Some(10_000), share: None }, population: Some(ROWS) });
+    merge(db, MergeInto { brake, ..goal("a", db.now().await.expect("the clock")) }, &flood()).await;
+    assert_eq!(number(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, ROWS);
+    assert_eq!(number(db, TRANSACTIONS).await, 1);
+    scratch.close().await;
+}
