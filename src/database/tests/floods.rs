@@ -28,7 +28,10 @@ async fn refuse_the_rest(db: &Database) {
 async fn a_flood_opens_whole_in_two_steps() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
+    make(db, "ALTER TABLE findings SET (autovacuum_enabled = off)").await;
     assert_eq!(evaluate(db, "a", &flood()).await.opened, ROWS);
+    let believed = "SELECT CAST(reltuples AS BIGINT) FROM pg_class WHERE relname = 'findings'";
+    assert_eq!(number(db, believed).await, 5_000, "plans for an empty table are gone before the others come");
     assert_eq!(number(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, ROWS);
     assert_eq!(number(db, "SELECT opened FROM evaluations").await, ROWS);
     assert_eq!(number(db, TRANSACTIONS).await, 2);

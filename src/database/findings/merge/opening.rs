@@ -57,7 +57,27 @@ pub(super) async fn first(tx: &mut Tx, into: &MergeInto, count: Count, fresh: &F
     let flood = room.min(count.kept - open) > FLOOD && state == "ready" && tx.engine() == Engine::Postgres;
     let opened =
         if flood { insert(tx, into, fresh, URGENT, FIRST) } else { insert(tx, into, fresh, ANY, room) };
-    Ok((opened.await?, !flood))
+    let opened = opened.await?;
+    tell_planner(tx, opened).await?;
+    Ok((opened, !flood))
+}
+
+/// Statements that were prepared while there were few findings read the table whole, some once for each attempt, until it is
+/// analyzed: that was ten seconds for a round of dispatch, in the first minute of a flood.
+async fn tell_planner(tx: &mut Tx, opened: i64) -> Result<()> {
+    if opened < FIRST || tx.engine() == Engine::Sqlite {
+        return Ok(());
+    }
+    let doing = "analyzing the findings";
+    let text = "/* findings::believed, postgres */ SELECT reltuples < $1 FROM pg_class \
+                WHERE oid = CAST('findings' AS regclass)";
+    let few: bool =
+        within!(&mut *tx, c => sqlx::query_scalar(text).bind(opened).fetch_one(c).await).doing(doing)?;
+    if few {
+        let text = "/* findings::analyze_open, postgres */ ANALYZE (SKIP_LOCKED) findings";
+        within!(tx, c => sqlx::query(text).execute(c).await.map(drop)).doing(doing)?;
+    }
+    Ok(())
 }
 
 /// Opens the others of a flood, and tells how many. The merge stands whatever happens here: what is not opened now, the next
