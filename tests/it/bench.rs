@@ -75,7 +75,7 @@ fn each_measurement_answers_with_its_figures() {
     }
     let pushes = bench(&database, "push-cost --repositories 1000 --turns 1");
     assert!(number(&pushes, "/pushes/0/push_ms") > 0.0 && number(&pushes, "/pushes/0/bytes") > 0.0);
-    let attempts = bench(&database, "attempts --open 200 --for 300ms");
+    let attempts = bench(&database, "attempts --open 200 --for 5s");
     assert!(number(&attempts, "/attempts/0/per_second") > 0.0);
 }
 
