@@ -12,8 +12,8 @@
 --
 -- Sooner where fewer than two good copies are left. A slight suspect has two, uncounted.
 SELECT r.repository_id, r.fileserver_id,
-       CASE WHEN EXISTS (SELECT 1 FROM suspect s WHERE s.repository_id = r.repository_id AND s.slight) THEN 300
-            WHEN (SELECT count(*) FROM replicas o
+       CASE WHEN NOT EXISTS (SELECT 1 FROM suspect s WHERE s.repository_id = r.repository_id AND s.slight)
+             AND (SELECT count(*) FROM replicas o
                    WHERE o.repository_id = r.repository_id AND o.in_sync AND o.state IN ('live', 'leaving')
                      AND o.fileserver_id NOT IN (SELECT id FROM fileservers
                                                   WHERE health = 'offline' OR empty_since IS NOT NULL)) < 2
