@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
 
-/// However rarely goals are evaluated, the set is never older than this when one is.
+/// However rarely goals are evaluated, the set was made no longer ago than this when one is.
 const OLDEST: Duration = Duration::from_secs(30);
 /// How long another controller's refresh is waited for.
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -17,8 +17,22 @@ const PATIENCE: Duration = Duration::from_secs(10);
 /// Refreshes the set, one at a time.
 pub(super) struct Suspects {
     shared: Arc<Shared>,
-    /// When the last refresh began.
-    last: Mutex<Option<Instant>>,
+    last: Mutex<Option<Refresh>>,
+}
+
+/// When one was.
+#[derive(Debug, Clone, Copy)]
+struct Refresh {
+    began: Instant,
+    ended: Instant,
+}
+
+impl Refresh {
+    /// Whether it does for a goal that `asked` then. One that began later does, however short the period. Age counts from
+    /// the end: where a refresh takes longer than `oldest`, as when a rack is dark, the next one would be too old as well.
+    fn serves(self, asked: Instant, oldest: Duration, now: Instant) -> bool {
+        self.began >= asked || now.saturating_duration_since(self.ended) < oldest
+    }
 }
 
 impl Suspects {
@@ -26,8 +40,8 @@ impl Suspects {
         Self { shared, last: Mutex::new(None) }
     }
 
-    /// Makes sure that the set is no older than half the period of the goal that asks (0:
-    /// just made), and never than 30 s. Goals that are due together share one refresh. Tells when that began.
+    /// Makes sure that the set was made within half the period of the goal that asks (0:
+    /// just now), and within 30 s. Goals that are due together share one refresh. Tells when that began.
     ///
     /// # Errors
     /// When it could not be refreshed; then the goal is unknown, since an old set would
@@ -36,9 +50,8 @@ impl Suspects {
         let oldest = OLDEST.min(period / 2);
         let asked = Instant::now();
         let mut last = self.last.lock().await;
-        // One that began after we asked is fresh for us, however short the period.
-        if let Some(at) = last.filter(|at| *at >= asked || at.elapsed() < oldest) {
-            return Ok(at);
+        if let Some(last) = last.filter(|last| last.serves(asked, oldest, Instant::now())) {
+            return Ok(last.began);
         }
         let mut right = Right::new(&self.shared.database, "suspects", &self.shared.holder, PATIENCE);
         let deadline = Instant::now() + PATIENCE;
@@ -55,11 +68,28 @@ impl Suspects {
         right.release().await;
         match refreshed {
             Ok(refreshed) => {
-                *last = Some(began);
+                *last = Some(Refresh { began, ended: Instant::now() });
                 tracing::debug!(refreshed.added, refreshed.removed, "suspects refreshed");
                 Ok(began)
             }
             Err(error) => Err(format!("suspects could not be refreshed: {}", sentence(&error))),
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn goals_that_are_due_together_share_a_refresh_however_long_it_takes() {
+        let began = Instant::now();
+        let at = |seconds| began + Duration::from_secs(seconds);
+        let slow = Refresh { began, ended: at(70) };
+        assert!(slow.serves(at(5), OLDEST, at(70)), "it waited for that one");
+        assert!(slow.serves(at(80), OLDEST, at(80)), "it waited for a place among the evaluations");
+        assert!(!slow.serves(at(100), OLDEST, at(100)));
+        assert!(!slow.serves(at(5), Duration::ZERO, at(70)), "who asks by hand wants what is true since");
+        assert!(slow.serves(began, Duration::ZERO, at(70)));
     }
 }

@@ -83,7 +83,8 @@ async fn in_two_passes(tx: &mut Tx) -> Result<Refreshed> {
 }
 
 /// The same. A full join is hashed or merged whatever the planner takes the view's size for, and what does not fit into its
-/// memory goes to disk.
+/// memory goes to disk. New rows, which have no `drift` yet, go in without a look for conflicts: there can be none under
+/// the lock, and a dark rack makes millions.
 async fn in_one_pass(tx: &mut Tx) -> Result<Refreshed> {
     // Two refreshes at once would put in the same rows. Readers do not wait for this.
     for text in [
@@ -102,14 +103,17 @@ async fn in_one_pass(tx: &mut Tx) -> Result<Refreshed> {
                    AND repository_id <= (SELECT value FROM counters WHERE name = 'audit_until'))), \
          added AS (INSERT INTO suspect (repository_id, slight, amiss_on, wanted, replica_count) \
            SELECT repository_id, slight, amiss_on, wanted, replica_count FROM differing \
-            WHERE slight IS NOT NULL AND drift IS NOT TRUE ORDER BY repository_id \
+            WHERE drift IS NULL ORDER BY repository_id RETURNING 1), \
+         changed AS (INSERT INTO suspect (repository_id, slight, amiss_on, wanted, replica_count) \
+           SELECT repository_id, slight, amiss_on, wanted, replica_count FROM differing \
+            WHERE slight IS NOT NULL AND NOT drift ORDER BY repository_id \
                ON CONFLICT (repository_id) DO UPDATE SET slight = excluded.slight, amiss_on = excluded.amiss_on, \
-                  wanted = excluded.wanted, replica_count = excluded.replica_count WHERE NOT suspect.drift RETURNING 1), \
+                  wanted = excluded.wanted, replica_count = excluded.replica_count RETURNING 1), \
          removed AS (DELETE FROM suspect WHERE repository_id = ANY(ARRAY( \
            SELECT d.repository_id FROM differing d WHERE d.slight IS NULL \
               AND NOT (d.drift AND EXISTS (SELECT 1 FROM findings n WHERE n.repository_id = d.repository_id)))) \
            RETURNING 1) \
-         SELECT (SELECT count(*) FROM added), (SELECT count(*) FROM removed)",
+         SELECT (SELECT count(*) FROM added) + (SELECT count(*) FROM changed), (SELECT count(*) FROM removed)",
     )
     .fetch_one(c).await)
     .doing(DOING)?;

@@ -170,7 +170,8 @@ pub async fn missed(
     let subjects: Vec<String> = on!(db, p => sqlx::query_scalar(
         "/* suspects::missed */ SELECT n.subject FROM findings n \
           WHERE n.goal = $1 AND n.opened_evaluation = $2 AND n.repository_id > $3 AND n.repository_id <= $4 \
-            AND NOT EXISTS (SELECT 1 FROM suspects s WHERE s.repository_id = n.repository_id AND NOT (s.slight AND $6)) \
+            AND NOT EXISTS (SELECT 1 FROM suspects s WHERE s.repository_id > $3 AND s.repository_id <= $4 \
+                               AND s.repository_id = n.repository_id AND NOT (s.slight AND $6)) \
           ORDER BY n.id LIMIT $5",
     )
     .bind(goal).bind(evaluation).bind(slice.after).bind(slice.until).bind(limit).bind(skips_slight)
