@@ -116,6 +116,8 @@ pub struct Story {
     pub attempts: i64,
     /// Attempts that did their work, of each goal: what else went on.
     pub of_goals: BTreeMap<String, i64>,
+    /// Attempts of all goals that ended otherwise: stale, failed or given up.
+    pub in_vain: i64,
     /// Repairs a second, from the first one's start.
     pub attempts_per_s: f64,
     /// What each has cost, everything included.
@@ -337,6 +339,7 @@ async fn watch(
     story.parts = Parts { controller, worker, database: story.whole.database_cpu_ms, agents };
     story.memory_bytes = processor::peak();
     story.of_goals = sample::done(db, silent_at).await?.into_iter().collect();
+    story.in_vain = sample::in_vain(db, silent_at).await?;
     Ok(story)
 }
 

@@ -349,6 +349,7 @@ fn of_loss(story: &loss::Story) -> String {
         ("log MB of all", each(story.whole.log_bytes.map(|bytes| bytes / 1e6))),
         ("most memory, of all three parts", size(i64::try_from(story.memory_bytes).unwrap_or(i64::MAX))),
         ("attempts of each goal", if goals.is_empty() { "none".to_owned() } else { goals.join(", ") }),
+        ("attempts in vain", number(story.in_vain)),
         ("brakes that held", if brakes.is_empty() { "none".to_owned() } else { brakes.join(", ") }),
     ];
     let rows = story.evaluations.iter().map(|look| {

@@ -21,6 +21,9 @@ const ONE_EVENT: Millis = 30_000;
 const WRITTEN: Millis = 10_000;
 /// A brake is released this long after its cause is gone.
 const RELEASE: Millis = 30_000;
+/// One on copying also waits for an evaluation after that, which closes what it holds if the fileservers are back: but no
+/// longer than this, for the goal may be rare or broken.
+const LATEST_RELEASE: Millis = 10 * 60_000;
 
 /// What this controller has heard since it started.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -95,6 +98,8 @@ pub struct Scene<'a> {
     pub fileservers: &'a [Fileserver],
     /// So long the rack that is silent as a whole is waited for.
     pub rack_grace: Millis,
+    /// Of each brake that lingers and holds findings: when their goal began its last evaluation that finished.
+    pub judged: &'a BTreeMap<String, Millis>,
     /// The moment of the look, by the database's clock.
     pub now: Millis,
 }
@@ -119,9 +124,7 @@ pub fn looks(scene: &Scene<'_>, brakes: &[Brake]) -> Vec<(String, Look)> {
     let ours = brakes.iter().filter(|brake| brake.goal().is_none()).map(|brake| brake.name.clone());
     let names: BTreeSet<String> = causes.keys().cloned().chain(ours).collect();
     let look = |name: String| {
-        // What was heard once stays heard: the start needs no keeping.
-        let patience = if name == START { 0 } else { RELEASE };
-        let cause = causes.get(&name).cloned();
+        let (cause, patience) = (causes.get(&name).cloned(), patience(&name, scene, brakes));
         (name, Look { cause, at: scene.now, looks: 1, patience })
     };
     let changes = |(name, look): &(String, Look)| {
@@ -129,6 +132,17 @@ pub fn looks(scene: &Scene<'_>, brakes: &[Brake]) -> Vec<(String, Look)> {
         brake::after(name, before.clone(), look) != before
     };
     names.into_iter().map(look).filter(changes).collect()
+}
+
+/// How long a brake holds on without its cause.
+fn patience(name: &str, scene: &Scene<'_>, brakes: &[Brake]) -> Millis {
+    let clear_since = brakes.iter().find(|brake| brake.name == name).and_then(|brake| brake.clear_since);
+    match (scene.judged.get(name), clear_since) {
+        // What was heard once stays heard: the start needs no keeping.
+        _ if name == START => 0,
+        (Some(judged), Some(since)) if judged - since < RELEASE => LATEST_RELEASE,
+        _ => RELEASE,
+    }
 }
 
 /// Racks of at least two fileservers of which each is silent, and not longer than the rack is waited for.

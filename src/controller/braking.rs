@@ -34,12 +34,17 @@ impl Braking {
     ) -> database::Result<Vec<Brake>> {
         let db = &shared.database;
         let mut rows = kept::all(db).await?;
+        let mut judged = BTreeMap::new();
+        for brake in rows.iter().filter(|brake| brake.lingers()) {
+            judged.extend(kept::judged_at(db, &brake.name).await?.map(|at| (brake.name.clone(), at)));
+        }
         let sight = shared.sight();
         let scene = Scene {
             sight: sight.as_ref(),
             seen_at: clock::now(),
             fileservers,
             rack_grace: millis(shared.settings.rack_grace),
+            judged: &judged,
             now: db.now().await?,
         };
         let looks = brakes::looks(&scene, &rows);

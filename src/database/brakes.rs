@@ -221,6 +221,21 @@ async fn try_release(db: &Database, brake: &Brake, limit: i64) -> Result<u64> {
     Ok(released)
 }
 
+/// When the goal of the first finding that a brake holds began its last evaluation that finished; none: it holds none.
+///
+/// # Errors
+/// When the engine fails.
+pub async fn judged_at(db: &Database, name: &str) -> Result<Option<Millis>> {
+    // Asked with `=`, PostgreSQL would go through all findings by their numbers while it believes that many are held.
+    on!(db, p => sqlx::query_scalar(
+        "/* brakes::judged_at */ SELECT COALESCE(g.finished_at, 0) \
+           FROM (SELECT goal, held_by FROM findings WHERE state = 'held' AND held_by >= $1 ORDER BY held_by, id LIMIT 1) n \
+           JOIN goal_states g ON g.goal = n.goal WHERE n.held_by = $1",
+    )
+    .bind(name).fetch_optional(p).await)
+    .doing("reading when what a brake holds was last looked at")
+}
+
 /// How many findings each brake holds; by index, in the order of their names.
 ///
 /// # Errors

@@ -13,7 +13,7 @@ mod backlog;
 mod counts;
 mod restoring;
 
-pub use backlog::{Progress, again, done, ended, progress, ready, settled};
+pub use backlog::{Progress, again, done, ended, in_vain, progress, ready, settled};
 pub use counts::{Counts, backend, count_statements, counts, logged};
 pub use restoring::restore;
 

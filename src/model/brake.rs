@@ -170,6 +170,12 @@ impl Brake {
         !self.holds && self.approved.is_none()
     }
 
+    /// Whether it holds copying away from fileservers, and they are back or waited for no longer.
+    #[must_use]
+    pub fn lingers(&self) -> bool {
+        self.holds && self.clear_since.is_some() && (self.name == OFFLINE || self.name.starts_with("rack:"))
+    }
+
     /// The goal whose own brake, or brake on removals, it is.
     #[must_use]
     pub fn goal(&self) -> Option<&str> {

@@ -1,14 +1,12 @@
 //! Which brake holds one finding. A brake on copying holds only what it is about: findings
-//! that would be none if the fileservers that are away came back.
+//! that would be none if the fileservers that are away came back, or are none since they did.
 
 use super::beyond_grace;
 use crate::model::attempt::Step;
 use crate::model::brake::{self, BLIND, Brake, OFFLINE, START};
 use crate::model::finding::{Finding, Lane};
-use crate::model::fleet::{Fileserver, ReplicaState};
-use crate::model::id::{FileserverId, RackId};
+use crate::model::fleet::{Fileserver, Health, ReplicaState};
 use crate::repair::view::FleetView;
-use std::collections::BTreeSet;
 
 /// The brake that holds a finding whose goal's own brake does not; `step`: what its repair does.
 #[must_use]
@@ -27,24 +25,25 @@ pub fn keeper(finding: &Finding, step: Option<Step>, view: &FleetView, brakes: &
     if step != Some(Step::Replicate) {
         return None;
     }
-    let of_rack = |id: &RackId| {
-        let rack = view.fileservers.values().find(|one| one.rack_id == *id)?;
-        Some(brake::of_rack(&rack.rack)).filter(|name| holds(name))
-    };
-    let racks: BTreeSet<RackId> = away(finding, view).map(|one| one.rack_id).collect();
-    let name = racks
-        .iter()
-        .find_map(of_rack)
-        .or_else(|| (holds(OFFLINE) && away(finding, view).next().is_some()).then(|| OFFLINE.to_owned()))?;
-    enough_with_those_away(finding, view).then_some(name)
+    let is_about = |brake: &&Brake| brake.holds && homes(finding, view).any(|one| waits_for(brake, one));
+    // A rack's says more than that of all fileservers.
+    let brake = brakes.iter().filter(is_about).min_by_key(|brake| brake.name == OFFLINE)?;
+    enough_with_those_away(finding, view).then(|| brake.name.clone())
 }
 
-/// Fileservers beyond their grace that have a copy of the finding's repository.
-fn away<'a>(finding: &Finding, view: &'a FleetView) -> impl Iterator<Item = &'a Fileserver> {
+/// Whether a brake on copying is about this fileserver. It stays so when that is back: of a whole rack's findings few were
+/// held by then, and all others would start in vain until their goal closes them.
+fn waits_for(brake: &Brake, one: &Fileserver) -> bool {
+    let back = brake.lingers() && one.health == Health::Online && one.health_since > brake.since;
+    (beyond_grace(one) || back) && (brake.name == OFFLINE || brake.name == brake::of_rack(&one.rack))
+}
+
+/// Fileservers that have a live copy of the finding's repository.
+fn homes<'a>(finding: &Finding, view: &'a FleetView) -> impl Iterator<Item = &'a Fileserver> {
     let repository = finding.subject.repository().and_then(|id| view.repositories.get(&id));
     let live =
         repository.into_iter().flat_map(|one| &one.replicas).filter(|one| one.state == ReplicaState::Live);
-    live.filter_map(|replica| view.fileservers.get(&replica.fileserver_id)).filter(|one| beyond_grace(one))
+    live.filter_map(|replica| view.fileservers.get(&replica.fileserver_id))
 }
 
 /// Whether nothing would be missing if those that are away came back: what else is missing is not held.
@@ -52,8 +51,6 @@ fn enough_with_those_away(finding: &Finding, view: &FleetView) -> bool {
     let Some(one) = finding.subject.repository().and_then(|id| view.repositories.get(&id)) else {
         return true;
     };
-    let counts = |id: &FileserverId| view.fileservers.get(id).is_some_and(|one| one.counts);
-    let live = one.replicas.iter().filter(|replica| replica.state == ReplicaState::Live);
-    let here = live.filter(|replica| counts(&replica.fileserver_id)).count();
-    here + away(finding, view).count() >= usize::try_from(one.repository.wanted).unwrap_or(usize::MAX)
+    let enough = homes(finding, view).filter(|home| home.counts || beyond_grace(home)).count();
+    enough >= usize::try_from(one.repository.wanted).unwrap_or(usize::MAX)
 }

@@ -67,7 +67,8 @@ fn deaths_that_come_one_by_one_are_not_blindness() {
 }
 
 fn scene<'a>(sight: &'a Sight, fileservers: &'a [Fileserver], now: Millis) -> Scene<'a> {
-    Scene { sight: Some(sight), seen_at: now, fileservers, rack_grace: 3_600_000, now }
+    static NONE: BTreeMap<String, Millis> = BTreeMap::new();
+    Scene { sight: Some(sight), seen_at: now, fileservers, rack_grace: 3_600_000, judged: &NONE, now }
 }
 
 fn names(looks: &[(String, Look)]) -> Vec<&str> {
@@ -177,6 +178,38 @@ fn copying_because_of_a_silent_rack_is_held_and_nothing_else_is() {
     assert_eq!(keeper(&finding, Some(Step::Replicate), &view, &offline).as_deref(), Some(OFFLINE));
     let approved = [Brake { holds: false, approved: Some(1), ..held(OFFLINE) }];
     assert_eq!(keeper(&finding, Some(Step::Replicate), &view, &approved), None);
+}
+
+#[test]
+fn copying_because_of_a_rack_that_is_back_is_held_while_its_brake_lingers() {
+    let mut back = fleet(8, 0);
+    for one in &mut back {
+        one.health_since = if one.id.0 <= 2 { 50 } else { -1 };
+    }
+    let of = |on: &[i64], brake: Brake| {
+        keeper(&wants_copy(1, 1), Some(Step::Replicate), &view(back.clone(), on), &[brake])
+    };
+    let lingering = |name| Brake { clear_since: Some(50), ..held(name) };
+    for name in ["rack:rack-1", OFFLINE] {
+        assert_eq!(of(&[1, 3, 5], lingering(name)).as_deref(), Some(name));
+        assert_eq!(of(&[3, 5, 7], lingering(name)), None, "no copy of it was away");
+        assert_eq!(of(&[1, 3], lingering(name)), None, "one is missing all the same");
+    }
+    assert_eq!(of(&[1, 3, 5], lingering("rack:rack-2")), None);
+    assert_eq!(of(&[1, 3, 5], held(OFFLINE)), None, "others are away, maybe for days, and this one blinked");
+}
+
+#[test]
+fn a_brake_on_copying_lets_go_after_an_evaluation_or_when_none_comes() {
+    let (sight, fleet) = (sighted(8), fleet(8, 0));
+    let lingering = [Brake { clear: 1, clear_since: Some(0), ..held(OFFLINE) }];
+    let lets_go = |judged: Option<Millis>, now| {
+        let judged = judged.map(|at| (OFFLINE.to_owned(), at)).into_iter().collect();
+        !looks(&Scene { judged: &judged, ..scene(&sight, &fleet, now) }, &lingering).is_empty()
+    };
+    assert!(!lets_go(None, RELEASE - 1) && lets_go(None, RELEASE), "it holds nothing");
+    assert!(!lets_go(Some(RELEASE - 1), LATEST_RELEASE - 1) && lets_go(Some(RELEASE - 1), LATEST_RELEASE));
+    assert!(lets_go(Some(RELEASE), RELEASE + 1));
 }
 
 #[test]

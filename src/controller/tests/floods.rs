@@ -228,6 +228,39 @@ async fn a_controller_that_hears_nobody_any_more_is_blind_and_starts_nothing(scr
     stop.cancel();
 }
 
+async fn nothing_starts_between_the_return_of_a_rack_and_the_evaluation_that_sees_it(scratch) {
+    let mut stage = stage(scratch, 6).await;
+    stage.write("UPDATE fileservers SET rack_id = (SELECT id FROM racks WHERE name = 'rack-1') WHERE name = 'fs-6'").await;
+    stage.repository("a/b", 3, 3).await;
+    stage.goal("copies-count", &COUNTING.replace("* * * * * *", "0 0 0 29 2 *"));
+    let stop = stage.run(quick()).await;
+    stage.until("met", async |stage| state(stage, "copies-count").await == Some(GoalState::Met)).await;
+    let counting = async |stage: &Stage| stage.number("SELECT count(*) FROM fileservers WHERE counts").await;
+    let holds = async |stage: &Stage| brake(stage, "rack:rack-1").await.is_some_and(|one| one.holds);
+    stage.kill("fs-1");
+    stage.kill("fs-6");
+    stage.until("beyond their grace", async |stage| counting(stage).await == 4 && holds(stage).await).await;
+    stage.nudge.evaluate(None);
+    let held = "SELECT count(*) FROM findings WHERE held_by = 'rack:rack-1'";
+    stage.until("held", async |stage| stage.number(held).await == 1).await;
+    stage.revive("fs-1");
+    stage.revive("fs-6");
+    let lingers = async |stage: &Stage| brake(stage, "rack:rack-1").await.is_some_and(|one| one.lingers());
+    stage.until("back", async |stage| counting(stage).await == 6 && lingers(stage).await).await;
+    // As most of a large rack's findings are: no round has come to them.
+    stage.write("UPDATE findings SET state = 'ready', held_by = NULL, deferral = NULL").await;
+    stage.until("held again", async |stage| stage.number(held).await == 1).await;
+    stage.write("UPDATE goal_states SET finished_at = finished_at - 60000").await;
+    stage.write("UPDATE brakes SET clear_since = clear_since - 60000").await;
+    let rounds = stage.rounds();
+    stage.until("many more rounds", async |stage| stage.rounds() > rounds + 20).await;
+    assert!(holds(&stage).await, "a minute later");
+    stage.nudge.evaluate(None);
+    stage.until("it lets go", async |stage| !holds(stage).await).await;
+    assert_eq!(attempted(&stage).await, 0);
+    stop.cancel();
+}
+
 // `trued up` with four agents, one a rack: one death is never held.
 async fn the_death_of_one_of_four_is_repaired_without_a_brake(scratch) {
     let mut stage = stage(scratch, 4).await;

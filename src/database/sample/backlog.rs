@@ -108,6 +108,18 @@ pub async fn progress(db: &Database, goal: &str, since: Millis) -> Result<Progre
     .doing("looking how far repairs are")
 }
 
+/// How many attempts that were queued since a moment ended without having done their work.
+///
+/// # Errors
+/// When the engine fails.
+pub async fn in_vain(db: &Database, since: Millis) -> Result<i64> {
+    on!(db, p => sqlx::query_scalar(
+        "/* sample::in_vain */ SELECT count(*) FROM attempt_history WHERE queued_at >= $1 AND outcome <> 'succeeded'",
+    )
+    .bind(since).fetch_one(p).await)
+    .doing("counting attempts that did no work")
+}
+
 /// How many attempts of each goal did their work that were queued since a moment.
 ///
 /// # Errors
