@@ -82,14 +82,15 @@ async fn in_two_passes(tx: &mut Tx) -> Result<Refreshed> {
     Ok(Refreshed { added, removed })
 }
 
-/// The same. A full join is hashed or merged whatever the planner takes the view's size for, and what does not fit into its
-/// memory goes to disk. New rows, which have no `drift` yet, go in without a look for conflicts: there can be none under
-/// the lock, and a dark rack makes millions.
+/// The same, by sorting and merging: the planner takes the view for 200 rows whatever it holds, and hashes that were made for
+/// so few took twice as long for a dark rack's millions. New rows, which have no `drift` yet, go in without a look for
+/// conflicts: there can be none under the lock.
 async fn in_one_pass(tx: &mut Tx) -> Result<Refreshed> {
     // Two refreshes at once would put in the same rows. Readers do not wait for this.
     for text in [
         "/* suspects::alone, postgres */ LOCK TABLE suspect IN SHARE ROW EXCLUSIVE MODE",
-        "/* suspects::room, postgres */ SET LOCAL work_mem = '64MB'",
+        "/* suspects::plan, postgres */ SELECT set_config('work_mem', '64MB', true), \
+                set_config('enable_hashagg', 'off', true), set_config('enable_hashjoin', 'off', true)",
     ] {
         within!(&mut *tx, c => sqlx::query(text).execute(c).await.map(drop)).doing(DOING)?;
     }
