@@ -255,6 +255,7 @@ async fn nothing_reads_a_large_table_whole_on_postgres() {
         broken.extend(again.map(|scan| format!("{name}, before each repair: {}", scan.table)));
     }
     broken.extend(whole_with_grown_fileservers(&source, &mut connection).await);
+    broken.extend(merged_with_the_first_slice(&scratch, &source, &mut connection).await);
     broken.extend(whole_after_a_loss(&scratch, &source, &mut connection).await);
     assert!(broken.is_empty(), "{broken:#?}");
     scratch.close().await;
@@ -274,6 +275,27 @@ async fn whole_with_grown_fileservers(source: &Source, connection: &mut PgConnec
         let whole = lines.iter().filter(|line| line.contains("Seq Scan on replicas "));
         broken.extend(whole.map(|line| format!("{}, with many statuses: {line}", goal.name)));
     }
+    broken
+}
+
+/// Merge joins of goals over suspects while the audit is at the lowest ids. The planner takes them for ending with the slice;
+/// one whose other side has no row that meets its condition reads that table to its end.
+async fn merged_with_the_first_slice(
+    scratch: &Scratch,
+    source: &Source,
+    connection: &mut PgConnection,
+) -> Vec<String> {
+    let slice = "UPDATE counters SET value = 300 WHERE name = 'audit_until'";
+    connection.execute(slice).await.expect("a slice");
+    crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
+    connection.execute("DELETE FROM suspect WHERE slight; ANALYZE suspect").await.expect("analyzed");
+    let mut broken = Vec::new();
+    for goal in shipped::shipped(source.engine()).expect("goals").iter().filter(|goal| goal.suspects) {
+        let lines = source.plan(goal).await.expect("a plan").lines;
+        let merged = lines.iter().filter(|line| line.contains("Merge Cond"));
+        broken.extend(merged.map(|line| format!("{}, with the first slice: {line}", goal.name)));
+    }
+    connection.execute("UPDATE counters SET value = 0 WHERE name = 'audit_until'").await.expect("no slice");
     broken
 }
 

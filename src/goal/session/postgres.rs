@@ -196,11 +196,12 @@ async fn bound(connection: &mut PgConnection, timeout: Millis) -> Result<(), sql
 
 /// Keeps a goal to one process of the fleet's server, which pushes need too: for some thousand rows, to start more is dearer
 /// than the rows. And has one over suspects look them up: as it is installed the server reckons with disks that turn, and
-/// from one suspect in some hundred repositories on it reads all of them, for each goal.
+/// from one suspect in some hundred repositories on it reads all of them, for each goal. A merge join would do so too,
+/// where it looks for the first row that meets a condition and there is none.
 async fn steer(connection: &mut PgConnection, goal: &Goal) -> Result<(), sqlx::Error> {
     let text = if goal.suspects {
         "/* goal.steer */ SET LOCAL random_page_cost = 1.1; SET LOCAL seq_page_cost = 1; \
-         SET LOCAL max_parallel_workers_per_gather = 0"
+         SET LOCAL enable_mergejoin = off; SET LOCAL max_parallel_workers_per_gather = 0"
     } else if goal.asks_fleet() {
         "/* goal.steer */ SET LOCAL max_parallel_workers_per_gather = 0"
     } else {
