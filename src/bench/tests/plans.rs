@@ -289,12 +289,8 @@ async fn merged_with_the_first_slice(
     connection.execute(slice).await.expect("a slice");
     crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
     connection.execute("DELETE FROM suspect WHERE slight; ANALYZE suspect").await.expect("analyzed");
-    let mut broken = Vec::new();
-    for goal in shipped::shipped(source.engine()).expect("goals").iter().filter(|goal| goal.suspects) {
-        let lines = source.plan(goal).await.expect("a plan").lines;
-        let merged = lines.iter().filter(|line| line.contains("Merge Cond"));
-        broken.extend(merged.map(|line| format!("{}, with the first slice: {line}", goal.name)));
-    }
+    let broken =
+        steps_over_suspects(source, "with the first slice", |line| line.contains("Merge Cond")).await;
     connection.execute("UPDATE counters SET value = 0 WHERE name = 'audit_until'").await.expect("no slice");
     broken
 }
@@ -309,12 +305,17 @@ async fn whole_after_a_loss(
     connection.execute(lose).await.expect("lost");
     crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
     connection.execute("ANALYZE suspect, fileservers").await.expect("analyzed");
+    let reads = |line: &str| LARGE.iter().any(|table| line.contains(&format!("Seq Scan on {table} ")));
+    steps_over_suspects(source, "after a loss", reads).await
+}
+
+/// The steps that are `wrong` in the plans of goals over suspects, each with its goal and the `occasion`.
+async fn steps_over_suspects(source: &Source, occasion: &str, wrong: impl Fn(&str) -> bool) -> Vec<String> {
     let mut broken = Vec::new();
     for goal in shipped::shipped(source.engine()).expect("goals").iter().filter(|goal| goal.suspects) {
         let lines = source.plan(goal).await.expect("a plan").lines;
-        let reads =
-            |line: &&String| LARGE.iter().any(|table| line.contains(&format!("Seq Scan on {table} ")));
-        broken.extend(lines.iter().filter(reads).map(|line| format!("{}, after a loss: {line}", goal.name)));
+        let steps = lines.iter().filter(|line| wrong(line));
+        broken.extend(steps.map(|line| format!("{}, {occasion}: {line}", goal.name)));
     }
     broken
 }
