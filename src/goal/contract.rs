@@ -204,36 +204,41 @@ fn misspelt(columns: &[Column], name: &str) -> Result<(), (String, Option<String
     }
 }
 
+/// The values of one row, each with the name of its column.
+pub type Cells<'a> = Vec<(&'a str, Value)>;
+
 /// A row (counted from 1) as an exception.
 ///
 /// # Errors
 /// Naming row and column, and the column once more, by which its place in the query is found.
-pub fn exception(
-    kind: SubjectKind,
-    row: u64,
-    mut values: Map<String, Value>,
-) -> Result<Exception, (String, String)> {
-    let subject = subject(kind, row, &mut values)?;
-    let priority = whole(row, "priority", values.remove("priority"))?;
+pub fn exception(kind: SubjectKind, row: u64, mut cells: Cells<'_>) -> Result<Exception, (String, String)> {
+    let subject = subject(kind, row, &mut cells)?;
+    let priority = whole(row, "priority", take(&mut cells, "priority"))?;
     let priority = priority.unwrap_or(DEFAULT_PRIORITY.into());
     let priority =
         i32::try_from(priority).ok().filter(|priority| (0..=999).contains(priority)).ok_or_else(|| {
             let why = format!("is {priority}, not between 0 and 999");
             wrong(row, "priority", &why, VALUE, "higher is sooner, and 100 is what most have")
         })?;
-    let reason = text(row, "reason", values.remove("reason"))?.map(|reason| cut(reason, MAX_REASON));
+    let reason = text(row, "reason", take(&mut cells, "reason"))?.map(|reason| cut(reason, MAX_REASON));
     let hints = Hints {
-        source_id: whole(row, "source_id", values.remove("source_id"))?.map(FileserverId),
-        destination_id: whole(row, "destination_id", values.remove("destination_id"))?.map(FileserverId),
-        bytes: whole(row, "bytes", values.remove("bytes"))?,
-        path: text(row, "path", values.remove("path"))?,
+        source_id: whole(row, "source_id", take(&mut cells, "source_id"))?.map(FileserverId),
+        destination_id: whole(row, "destination_id", take(&mut cells, "destination_id"))?.map(FileserverId),
+        bytes: whole(row, "bytes", take(&mut cells, "bytes"))?,
+        path: text(row, "path", take(&mut cells, "path"))?,
     };
-    for value in values.values_mut() {
-        if let Value::String(text) = value {
+    let mut evidence = Map::new();
+    for (name, mut value) in cells {
+        if let Value::String(text) = &mut value {
             *text = cut(std::mem::take(text), MAX_EVIDENCE);
         }
+        evidence.insert(name.to_owned(), value);
     }
-    Ok(Exception { subject, priority, reason, hints, evidence: values })
+    Ok(Exception { subject, priority, reason, hints, evidence })
+}
+
+fn take(cells: &mut Cells<'_>, name: &str) -> Option<Value> {
+    cells.iter().position(|(own, _)| *own == name).map(|at| cells.swap_remove(at).1)
 }
 
 /// What is wrong with a column of a row, with what to do, and the column.
@@ -246,12 +251,8 @@ fn no_subject(row: u64, name: &str) -> (String, String) {
     wrong(row, name, "is NULL or missing", NULL, hint)
 }
 
-fn subject(
-    kind: SubjectKind,
-    row: u64,
-    values: &mut Map<String, Value>,
-) -> Result<Subject, (String, String)> {
-    let mut id = |name: &str| whole(row, name, values.remove(name))?.ok_or_else(|| no_subject(row, name));
+fn subject(kind: SubjectKind, row: u64, cells: &mut Cells<'_>) -> Result<Subject, (String, String)> {
+    let mut id = |name: &str| whole(row, name, take(cells, name))?.ok_or_else(|| no_subject(row, name));
     Ok(match kind {
         SubjectKind::Repository => Subject::Repository(RepositoryId(id("repository_id")?)),
         SubjectKind::Replica => {
@@ -259,7 +260,7 @@ fn subject(
         }
         SubjectKind::Fileserver => Subject::Fileserver(FileserverId(id("fileserver_id")?)),
         SubjectKind::Key => {
-            let key = text(row, "key", values.remove("key"))?.ok_or_else(|| no_subject(row, "key"))?;
+            let key = text(row, "key", take(cells, "key"))?.ok_or_else(|| no_subject(row, "key"))?;
             if key.is_empty() || key.len() > MAX_KEY {
                 let why = format!("is empty or longer than {MAX_KEY} bytes");
                 return Err(wrong(row, "key", &why, VALUE, "return a short name"));
@@ -294,6 +295,9 @@ fn text(row: u64, name: &str, value: Option<Value>) -> Result<Option<String>, (S
 }
 
 fn cut(text: String, most: usize) -> String {
+    if text.len() <= most {
+        return text;
+    }
     match text.char_indices().nth(most) {
         Some((at, _)) => format!("{}…", &text[..at]),
         None => text,
@@ -309,8 +313,8 @@ mod tests {
         names.iter().map(|(name, kind)| Column { name: (*name).to_owned(), kind: kind.clone() }).collect()
     }
 
-    fn row(value: &Value) -> Map<String, Value> {
-        value.as_object().unwrap().clone()
+    fn row(value: &Value) -> Cells<'_> {
+        value.as_object().unwrap().iter().map(|(name, value)| (name.as_str(), value.clone())).collect()
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Evaluations on PostgreSQL use one session after each other, and meet nothing of the one before.
+//! Evaluations on PostgreSQL use one session after each other, and meet nothing of the one before; and what comes of their rows.
 
 use crate::database::on;
 use crate::database::tests::postgres;
@@ -6,11 +6,17 @@ use crate::goal::session::Source;
 use crate::goal::{Engine, Goal};
 use std::path::Path;
 
-/// What a goal with this one value returns, as if its text had got past the check of functions.
-async fn ask(source: &Source, value: &str) -> String {
+/// A goal with this query, as if that had got past the check of functions.
+fn unchecked(query: String) -> Goal {
     let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
     let mut goal = Goal::parse(Path::new("x.sql"), text, Engine::Postgres).unwrap();
-    goal.query.text = format!("SELECT CAST({value} AS TEXT) AS key");
+    goal.query.text = query;
+    goal
+}
+
+/// What a goal with this one value returns.
+async fn ask(source: &Source, value: &str) -> String {
+    let goal = unchecked(format!("SELECT CAST({value} AS TEXT) AS key"));
     source.collect(&goal, 1).await.unwrap().0[0].subject.to_string()
 }
 
@@ -33,5 +39,34 @@ async fn a_session_is_used_again_without_what_a_goal_left_in_it_and_replaced_whe
         1
     );
     assert_ne!(ask(&source, "pg_backend_pid()").await, process);
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn evidence_of_every_type_is_what_the_server_writes_in_json() {
+    let Some(scratch) = postgres().await else { return };
+    let columns = r#"CAST(-2 AS SMALLINT) AS small, -3 AS whole, -9223372036854775807 AS big, CAST(NULL AS INT) AS none,
+        NULL AS unknown, 'ä"\' AS "c1", CAST('v' AS VARCHAR(9)) AS "Odd ""name", CAST('c' AS CHAR(3)) AS padded, '' AS empty,
+        TRUE AS yes, 1.50 AS exact, CAST('NaN' AS FLOAT8) AS nan, DATE '2026-12-26' AS day, ARRAY[1, 2] AS list,
+        CAST('ab' AS BYTEA) AS raw, CAST('{"a": [null]}' AS JSONB) AS document, ROW(1, 'a') AS pair,
+        CAST(7 AS information_schema.cardinal_number) AS domain, CAST(NULL AS DATE) AS never"#;
+    let source = Source::new(scratch.url()).unwrap();
+    let (rows, _) = source.collect(&unchecked(format!("SELECT 'a' AS key, {columns}")), 1).await.unwrap();
+    let written =
+        unchecked(format!("SELECT 'a' AS key, (SELECT row_to_json(g) FROM (SELECT {columns}) g) AS whole"));
+    let (written, _) = source.collect(&written, 1).await.unwrap();
+    assert_eq!((rows[0].evidence.len(), &rows[0].evidence["small"]), (19, &serde_json::json!(-2)));
+    assert_eq!(Some(&rows[0].evidence), written[0].evidence["whole"].as_object());
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn a_row_whose_values_together_are_too_long_is_refused() {
+    let Some(scratch) = postgres().await else { return };
+    let source = Source::new(scratch.url()).unwrap();
+    let goal =
+        unchecked("SELECT 'a' AS key, repeat('x', 40000) AS text, ARRAY[repeat('y', 40000)] AS list".into());
+    let said = source.collect(&goal, 1).await.unwrap_err().message;
+    assert!(said.contains("row 1: 80005 bytes are more than 65536"), "{said}");
     scratch.close().await;
 }

@@ -1,8 +1,7 @@
 //! A session on PostgreSQL: a connection that nobody else uses, one read-only transaction, deadlines kept by the server.
 //!
 //! One snapshot holds the moment, the population and the rows. No statement is cached:
-//! after a change of a table a cached plan would fail for ever. Rows come as JSON, so
-//! that every type of column can be evidence. A connection that is dropped leaves its
+//! after a change of a table a cached plan would fail for ever. A connection that is dropped leaves its
 //! query running until `statement_timeout`; that is why the server has the deadline too.
 
 use super::explain::{self, Known, Names, Said};
@@ -14,17 +13,16 @@ use super::{
 use crate::goal::contract::{Column, Type};
 use crate::goal::file::Population;
 use crate::goal::sql::Query;
-use crate::goal::sqlstate::{self, CANCELLED, LIMIT};
+use crate::goal::sqlstate::CANCELLED;
 use crate::goal::value::Value;
 use crate::goal::{Engine, Goal};
 use crate::model::Millis;
 use crate::model::finding::Subject;
 use futures::TryStreamExt as _;
-use serde_json::{Map, Value as Json};
 use sqlx::postgres::{PgArguments, PgConnectOptions, PgDatabaseError, PgErrorPosition, PgTypeInfo};
 use sqlx::{
-    Column as _, ConnectOptions as _, Connection as _, Executor as _, PgConnection, Postgres, Row as _,
-    Statement as _, TypeInfo as _,
+    Column as _, ConnectOptions as _, Connection as _, Executor as _, PgConnection, Postgres, Statement as _,
+    TypeInfo as _,
 };
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -32,12 +30,12 @@ mod entry;
 mod idle;
 pub mod kept;
 pub mod plan;
+mod shape;
 
 use entry::{Entry, is_no_entry};
 use idle::Idle;
+use shape::Shape;
 
-/// Bytes of one row; a row is a summary for people.
-const MAX_ROW: usize = 64 * 1024;
 /// Classes of SQLSTATE that say that the text is at fault: wrong data, not supported, a transaction that may not
 /// write, wrong syntax or names, a limit of the program itself.
 const TEXT_CLASSES: [&str; 6] = ["21", "22", "0A", "25", "42", "54"];
@@ -289,21 +287,23 @@ async fn stream(
     let population = population(connection, goal, now).await?;
     bound(connection, goal.timeout).await?;
     steer(connection, goal).await?;
-    let arguments = arguments(&bindings(goal, &goal.query, now, Some(&sample(goal)))?)?;
-    let head = format!("/* goal.evaluate {} */ SELECT row_to_json(g.*)::text FROM (", goal.name);
-    let query =
-        sqlx::query_with(run_time(format!("{head}{}\n) AS g", goal.query.text)), arguments).persistent(false);
+    let values = bindings(goal, &goal.query, now, Some(&sample(goal)))?;
+    let shape = Shape::of(connection, &goal.query.text, &values).await;
+    let shape = shape.map_err(|error| Failed::Sql(error, Some(shape::HEAD.len())))?;
+    let (text, head) = shape.statement(&format!("goal.evaluate {}", goal.name), &goal.query.text);
+    let query = sqlx::query_with(run_time(text), arguments(&values)?).persistent(false);
     let mut sending = Sending::new(goal, rows);
     let mut more = false;
     {
         let mut stream = query.fetch(connection);
-        let in_goal = |error| Failed::Sql(error, Some(head.len()));
+        let in_goal = |error| Failed::Sql(error, Some(head));
         while let Some(row) = stream.try_next().await.map_err(in_goal)? {
             if sending.is_full() {
                 more = true;
                 break;
             }
-            sending.row(values(goal, sending.rows + 1, row.try_get(0)?)?).await?;
+            let cells = shape.cells(&row).map_err(|why| in_row(goal, sending.rows + 1, &why))?;
+            sending.row(cells).await?;
         }
     }
     sending.flush().await?;
@@ -319,13 +319,8 @@ async fn clock(connection: &mut PgConnection, fleet: bool) -> Result<Millis, sql
     sqlx::query_scalar(text).persistent(false).fetch_one(connection).await
 }
 
-fn values(goal: &Goal, row: u64, text: &str) -> Result<Map<String, Json>, Problem> {
-    let wrong = |why: String| Problem::text(goal.at(goal.query.file_offset(0), format!("row {row}: {why}")));
-    if text.len() > MAX_ROW {
-        let what = format!("{} bytes are more than {MAX_ROW}", text.len());
-        return Err(wrong(sqlstate::said(&what, LIMIT, "return what people need to see")));
-    }
-    serde_json::from_str(text).map_err(|error| wrong(error.to_string()))
+fn in_row(goal: &Goal, row: u64, why: &str) -> Problem {
+    Problem::text(goal.at(goal.query.file_offset(0), format!("row {row}: {why}")))
 }
 
 async fn population(connection: &mut PgConnection, goal: &Goal, now: Millis) -> Result<Option<i64>, Failed> {
@@ -337,13 +332,13 @@ async fn population(connection: &mut PgConnection, goal: &Goal, now: Millis) -> 
             Ok(query.bind(*name).fetch_optional(connection).await?)
         }
         Some(Population::Query(query)) => {
-            let arguments = arguments(&bindings(goal, query, now, Some(&sample(goal)))?)?;
-            let head = "/* goal.population */ SELECT row_to_json(g.*)::text FROM (";
-            let text = run_time(format!("{head}{}\n) AS g", query.text));
-            let asked = sqlx::query_scalar_with(text, arguments).persistent(false);
-            let row: Option<String> = asked.fetch_optional(connection).await?;
-            let values = row.map(|row| values(goal, 1, &row)).transpose()?.unwrap_or_default();
-            let number = values.values().next().filter(|value| !value.is_null());
+            let values = bindings(goal, query, now, Some(&sample(goal)))?;
+            let shape = Shape::of(connection, &query.text, &values).await?;
+            let (text, _) = shape.statement("goal.population", &query.text);
+            let asked = sqlx::query_with(run_time(text), arguments(&values)?).persistent(false);
+            let Some(row) = asked.fetch_optional(connection).await? else { return Ok(None) };
+            let cells = shape.cells(&row).map_err(|why| in_row(goal, 1, &why))?;
+            let number = cells.first().map(|(_, value)| value).filter(|value| !value.is_null());
             Ok(number.map(|number| number.as_i64().ok_or_else(|| no_count(goal, query))).transpose()?)
         }
     }

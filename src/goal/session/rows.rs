@@ -2,7 +2,7 @@
 
 use super::{Names, Problem, explain};
 use crate::goal::Goal;
-use crate::goal::contract;
+use crate::goal::contract::{self, Cells};
 use crate::goal::sqlstate::{self, DATATYPE, REFERENCE};
 use crate::model::finding::Exception;
 use serde_json::{Map, Value as Json};
@@ -41,12 +41,12 @@ impl<'a> Sending<'a> {
         self.rows >= self.goal.max_rows && self.taker.beyond.is_none_or(|until| Instant::now() >= until)
     }
 
-    pub async fn row(&mut self, values: Map<String, Json>) -> Result<(), Problem> {
+    pub async fn row(&mut self, cells: Cells<'_>) -> Result<(), Problem> {
         self.rows += 1;
         if self.by_name {
-            self.named.push(values);
+            self.named.push(cells.into_iter().map(|(name, value)| (name.to_owned(), value)).collect());
         } else {
-            let row = self.exception(self.rows, values)?;
+            let row = self.exception(self.rows, cells)?;
             self.batch.push(row);
         }
         if self.batch.len() + self.named.len() >= BATCH { self.flush().await } else { Ok(()) }
@@ -64,8 +64,8 @@ impl<'a> Sending<'a> {
         })
     }
 
-    fn exception(&self, row: u64, values: Map<String, Json>) -> Result<Exception, Problem> {
-        let exception = contract::exception(self.goal.subject, row, values);
+    fn exception(&self, row: u64, cells: Cells<'_>) -> Result<Exception, Problem> {
+        let exception = contract::exception(self.goal.subject, row, cells);
         exception.map_err(|(message, column)| self.wrong(message, &column))
     }
 
@@ -98,7 +98,8 @@ impl<'a> Sending<'a> {
                 })?,
             };
             values.insert("repository_id".to_owned(), Json::from(id.0));
-            let row = self.exception(row, values)?;
+            let cells = values.iter_mut().map(|(name, value)| (name.as_str(), value.take()));
+            let row = self.exception(row, cells.collect())?;
             self.batch.push(row);
         }
         Ok(())

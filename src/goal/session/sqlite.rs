@@ -8,7 +8,7 @@ use super::{
     Evaluated, OPENING, Problem, Sending, Taker, bindings, duration, no_count, plain, queries, recheck_text,
     recheck_values, run_time, sample,
 };
-use crate::goal::contract::{Column, Type};
+use crate::goal::contract::{Cells, Column, Type};
 use crate::goal::file::Population;
 use crate::goal::functions;
 use crate::goal::sql::Query;
@@ -19,7 +19,7 @@ use crate::model::Millis;
 use crate::model::finding::Subject;
 use crate::model::published::PUBLISHED;
 use futures::TryStreamExt as _;
-use serde_json::{Map, Value as Json};
+use serde_json::Value as Json;
 use sqlx::sqlite::{SqliteArguments, SqliteConnectOptions, SqliteRow};
 use sqlx::{
     Column as _, ConnectOptions as _, Executor as _, Row as _, SqliteConnection, Statement as _,
@@ -201,7 +201,7 @@ async fn stream(
                 more = true;
                 break;
             }
-            sending.row(values(&row)?).await?;
+            sending.row(cells(&row)?).await?;
         }
     }
     sending.flush().await?;
@@ -276,11 +276,11 @@ fn arguments(values: &[Value]) -> Result<SqliteArguments, sqlx::Error> {
     Ok(arguments)
 }
 
-fn values(row: &SqliteRow) -> Result<Map<String, Json>, sqlx::Error> {
+fn cells(row: &SqliteRow) -> Result<Cells<'_>, sqlx::Error> {
     row.columns()
         .iter()
         .enumerate()
-        .map(|(index, column)| Ok((column.name().to_owned(), value(row, index, column)?)))
+        .map(|(index, column)| Ok((column.name(), value(row, index, column)?)))
         .collect()
 }
 
