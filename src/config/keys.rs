@@ -176,7 +176,7 @@ pub const KEYS: &[Key] = &[
         "audit.slice",
         Kind::Count { min: 0, max: 10_000_000 },
         "100000",
-        "Ids that the audit adds to the suspects at a time, so that what their cheap set misses is found; 0: no audit. 100,000 cost about a second, and cover 38 million in half a day.",
+        "Ids that the audit adds to the suspects at a time, so that what their cheap set misses is found; 0: no audit. 100,000 cost each goal over suspects about a second, and cover 38 million in half a day.",
     ),
     key(
         "audit.period",
