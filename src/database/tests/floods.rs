@@ -7,6 +7,8 @@ use crate::model::brake::Bound;
 use crate::model::finding::Exception;
 
 const ROWS: i64 = 50_100;
+const FIRST: i64 = 100;
+const BELIEVED: &str = "SELECT CAST(reltuples AS BIGINT) FROM pg_class WHERE relname = 'findings'";
 const TRANSACTIONS: &str = "SELECT count(DISTINCT CAST(xmin AS TEXT)) FROM findings";
 
 /// The urgent ones come last.
@@ -30,8 +32,7 @@ async fn a_flood_opens_whole_in_two_steps() {
     let db = scratch.database();
     make(db, "ALTER TABLE findings SET (autovacuum_enabled = off)").await;
     assert_eq!(evaluate(db, "a", &flood()).await.opened, ROWS);
-    let believed = "SELECT CAST(reltuples AS BIGINT) FROM pg_class WHERE relname = 'findings'";
-    assert_eq!(number(db, believed).await, 5_000, "plans for an empty table are gone before the others come");
+    assert_eq!(number(db, BELIEVED).await, ROWS, "plans for the first few are gone");
     assert_eq!(number(db, "SELECT count(*) FROM findings WHERE state = 'ready'").await, ROWS);
     assert_eq!(number(db, "SELECT opened FROM evaluations").await, ROWS);
     assert_eq!(number(db, TRANSACTIONS).await, 2);
@@ -42,9 +43,11 @@ async fn a_flood_opens_whole_in_two_steps() {
 async fn where_the_second_step_fails_the_most_urgent_stand_and_the_next_evaluation_opens_the_others() {
     let Some(scratch) = postgres().await else { return };
     let db = scratch.database();
+    make(db, "ALTER TABLE findings SET (autovacuum_enabled = off)").await;
     refuse_the_rest(db).await;
     let merged = evaluate(db, "a", &flood()).await;
-    assert_eq!((merged.returned, merged.opened), (ROWS, 5_000));
+    assert_eq!((merged.returned, merged.opened), (ROWS, FIRST));
+    assert_eq!(number(db, BELIEVED).await, FIRST, "plans for an empty table are gone before the others come");
     assert_eq!(number(db, "SELECT count(*) FROM findings WHERE priority = 900").await, 10);
     assert_eq!(number(db, "SELECT findings FROM goal_states").await, ROWS);
     // Whichever connection still has that table of rows, it has its turn among these.
@@ -52,7 +55,7 @@ async fn where_the_second_step_fails_the_most_urgent_stand_and_the_next_evaluati
         assert_eq!(evaluate(db, "b", &[]).await.returned, 0);
     }
     make(db, "DROP TRIGGER refuse ON findings").await;
-    assert_eq!(evaluate(db, "a", &flood()).await.opened, ROWS - 5_000);
+    assert_eq!(evaluate(db, "a", &flood()).await.opened, ROWS - FIRST);
     scratch.close().await;
 }
 
@@ -64,5 +67,21 @@ async fn nothing_of_a_flood_that_a_brake_holds_gets_ahead() {
     merge(db, MergeInto { brake, ..goal("a", db.now().await.expect("the clock")) }, &flood()).await;
     assert_eq!(number(db, "SELECT count(*) FROM findings WHERE state = 'held'").await, ROWS);
     assert_eq!(number(db, TRANSACTIONS).await, 1);
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn each_row_has_its_own_documents_whether_or_not_they_repeat_those_before() {
+    let Some(scratch) = postgres().await else { return };
+    let db = scratch.database();
+    let mut rows = repository_rows(1..=1_200);
+    for (id, row) in (1..).zip(&mut rows) {
+        row.hints.bytes = Some(id / 7 % 2);
+        row.evidence.insert("copies".to_owned(), (id / 3).into());
+    }
+    evaluate(db, "a", &rows).await;
+    let right = "SELECT count(*) FROM findings WHERE CAST(hints->>'bytes' AS BIGINT) = repository_id / 7 % 2 \
+                    AND CAST(evidence->>'copies' AS BIGINT) = repository_id / 3";
+    assert_eq!(number(db, right).await, 1_200);
     scratch.close().await;
 }

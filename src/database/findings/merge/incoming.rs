@@ -91,12 +91,17 @@ pub(super) async fn add(
         .doing(doing);
     };
     // An array for each column: out of one document the server would turn each value into text and back.
+    let (hints, hints_at) = runs(rows.iter().map(|row| Json(row.hints)));
+    let (evidence, evidence_at) = runs(rows.iter().map(|row| Json(row.evidence)));
     let added = sqlx::query(
         "/* findings::add, postgres */ INSERT INTO incoming (subject, repository_id, fileserver_id, lane, \
                 priority, reason, hints, evidence) \
-         SELECT * FROM (SELECT unnest(CAST($1 AS TEXT[])) AS subject, unnest(CAST($2 AS BIGINT[])), \
-                  unnest(CAST($3 AS BIGINT[])), unnest(CAST($4 AS BIGINT[])), unnest(CAST($5 AS INTEGER[])), \
-                  unnest(CAST($6 AS TEXT[])), unnest(CAST($7 AS JSONB[])), unnest(CAST($8 AS JSONB[]))) AS i \
+         SELECT subject, repository_id, fileserver_id, lane, priority, reason, \
+                (CAST($10 AS JSONB[]))[hints_at], (CAST($11 AS JSONB[]))[evidence_at] \
+           FROM (SELECT unnest(CAST($1 AS TEXT[])), unnest(CAST($2 AS BIGINT[])), unnest(CAST($3 AS BIGINT[])), \
+                        unnest(CAST($4 AS BIGINT[])), unnest(CAST($5 AS INTEGER[])), unnest(CAST($6 AS TEXT[])), \
+                        unnest(CAST($7 AS INTEGER[])), unnest(CAST($8 AS INTEGER[]))) \
+             AS i (subject, repository_id, fileserver_id, lane, priority, reason, hints_at, evidence_at) \
           WHERE CAST($9 AS TEXT) IS NULL \
              OR EXISTS (SELECT 1 FROM findings f WHERE f.goal = $9 AND f.subject = i.subject)",
     )
@@ -106,14 +111,30 @@ pub(super) async fn add(
     .bind(column(&rows, |row| row.lane))
     .bind(column(&rows, |row| row.priority))
     .bind(column(&rows, |row| row.reason))
-    .bind(column(&rows, |row| Json(row.hints)))
-    .bind(column(&rows, |row| Json(row.evidence)))
-    .bind(known_to);
+    .bind(hints_at)
+    .bind(evidence_at)
+    .bind(known_to)
+    .bind(hints)
+    .bind(evidence);
     leash.hold(added.execute(&mut **transaction)).await.map(|done| done.rows_affected()).doing(doing)
 }
 
 fn column<'a, T>(rows: &'a [Incoming<'a>], of: impl Fn(&'a Incoming<'a>) -> T) -> Vec<T> {
     rows.iter().map(of).collect()
+}
+
+/// The values without those that repeat the one before, and the place of each among these, from 1. The rows of a flood have
+/// the same documents, which the server then reads once for a batch.
+fn runs<T: PartialEq>(values: impl Iterator<Item = T>) -> (Vec<T>, Vec<i32>) {
+    let (mut kept, mut places, mut place) = (Vec::new(), Vec::new(), 0);
+    for value in values {
+        if kept.last() != Some(&value) {
+            kept.push(value);
+            place += 1;
+        }
+        places.push(place);
+    }
+    (kept, places)
 }
 
 /// Indexes the rows once they are all there, which finds a subject that came twice, and lets the planner know them.

@@ -15,8 +15,11 @@ use sqlx::types::Json;
 const NOT_BY_TIME: Millis = 253_402_300_799_000;
 /// More new findings than this are a flood: to write them takes about a second.
 const FLOOD: i64 = 50_000;
-/// So many of a flood open first: what the shipped limits start in most of a minute.
-const FIRST: i64 = 5_000;
+/// So many of a flood open first. Their repairs take the processors from the one statement that writes the others: on two
+/// cores it took 40 s beside 5,000 of them, and 8 s alone. Limits on starts count by the minute, so the others catch up.
+const FIRST: i64 = 100;
+/// So many new findings make plans wrong that were made for fewer.
+const MANY: i64 = 5_000;
 
 /// What findings that open now have in common.
 pub(super) struct Fresh {
@@ -58,14 +61,16 @@ pub(super) async fn first(tx: &mut Tx, into: &MergeInto, count: Count, fresh: &F
     let opened =
         if flood { insert(tx, into, fresh, URGENT, FIRST) } else { insert(tx, into, fresh, ANY, room) };
     let opened = opened.await?;
-    tell_planner(tx, opened).await?;
+    if flood || opened >= MANY {
+        tell_planner(tx, opened).await?;
+    }
     Ok((opened, !flood))
 }
 
 /// Statements that were prepared while there were few findings read the table whole, some once for each attempt, until it is
 /// analyzed: that was ten seconds for a round of dispatch, in the first minute of a flood.
 async fn tell_planner(tx: &mut Tx, opened: i64) -> Result<()> {
-    if opened < FIRST || tx.engine() == Engine::Sqlite {
+    if tx.engine() == Engine::Sqlite {
         return Ok(());
     }
     let doing = "analyzing the findings";
@@ -82,30 +87,42 @@ async fn tell_planner(tx: &mut Tx, opened: i64) -> Result<()> {
 
 /// Opens the others of a flood, and tells how many. The merge stands whatever happens here: what is not opened now, the next
 /// evaluation opens.
-pub(super) async fn rest(tx: Tx, into: &MergeInto, fresh: &Fresh) -> i64 {
-    open_rest(tx, into, fresh).await.unwrap_or_else(|error| {
-        let error = &error as &dyn std::error::Error;
-        tracing::warn!(
-            error,
-            "only the most urgent findings were opened; the next evaluation opens the others"
-        );
-        0
-    })
+pub(super) async fn rest(mut tx: Tx, into: &MergeInto, fresh: &Fresh) -> i64 {
+    let opened = match open_rest(&mut tx, into, fresh).await {
+        Ok(opened) => opened,
+        Err(error) => {
+            tracing::warn!(
+                error = &error as &dyn std::error::Error,
+                "only the most urgent findings were opened; the next evaluation opens the others"
+            );
+            return 0;
+        }
+    };
+    if let Err(error) = after_rest(tx, opened).await {
+        tracing::warn!(error = &error as &dyn std::error::Error, "a flood of findings was not analyzed");
+    }
+    opened
 }
 
-async fn open_rest(mut tx: Tx, into: &MergeInto, fresh: &Fresh) -> Result<i64> {
-    incoming::plan_for_sets(&mut tx).await?;
-    let (_, _, finished) = goals::lock(&mut tx, &into.goal, into.began_at).await?;
+/// What the backlog need not wait for.
+async fn after_rest(mut tx: Tx, opened: i64) -> Result<()> {
+    tell_planner(&mut tx, opened).await?;
+    incoming::forget(&mut tx).await?;
+    tx.commit().await
+}
+
+async fn open_rest(tx: &mut Tx, into: &MergeInto, fresh: &Fresh) -> Result<i64> {
+    incoming::plan_for_sets(tx).await?;
+    let (_, _, finished) = goals::lock(tx, &into.goal, into.began_at).await?;
     // Where a later evaluation was merged between the two, its rows are what is true.
-    let room = if finished == fresh.number { into.most - open_already(&mut tx, into).await? } else { 0 };
-    let opened = insert(&mut tx, into, fresh, ANY, room).await?;
-    within!(&mut tx, c => sqlx::query(
+    let room = if finished == fresh.number { into.most - open_already(tx, into).await? } else { 0 };
+    let opened = insert(tx, into, fresh, ANY, room).await?;
+    within!(&mut *tx, c => sqlx::query(
         "/* findings::opened_more */ UPDATE evaluations SET opened = opened + $2 WHERE id = $1",
     )
     .bind(fresh.evaluation).bind(opened).execute(c).await.map(drop))
     .doing("recording an evaluation")?;
-    incoming::forget(&mut tx).await?;
-    tx.commit().await?;
+    tx.commit_and_go_on().await?;
     Ok(opened)
 }
 
