@@ -16,14 +16,16 @@
 -- fileserver (in tenths, so that a disk that fills a little does not change the choice from
 -- one evaluation to the next), else the one with the highest number.
 --
--- A slight suspect has no copy too many.
+-- A slight suspect has no copy too many. `miscounted` follows from the comparison beside it, but
+-- PostgreSQL knows how rare it is: it takes the comparison alone for true of every third
+-- repository, and reads all replicas for so many.
 -- The CROSS JOIN makes SQLite begin with the suspects.
 SELECT r.repository_id, r.fileserver_id, 40 AS priority,
        CAST(p.replica_count AS TEXT) || ' copies, ' || CAST(p.wanted AS TEXT) || ' wanted' AS reason,
        r.bytes, p.wanted, p.replica_count AS replicas
   FROM suspect s CROSS JOIN repositories p CROSS JOIN replicas r
  WHERE NOT s.slight AND p.id = s.repository_id AND r.repository_id = p.id
-   AND p.removed_at IS NULL AND p.replica_count > p.wanted
+   AND p.removed_at IS NULL AND p.miscounted AND p.replica_count > p.wanted
    AND NOT EXISTS (SELECT 1 FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id
                     WHERE o.repository_id = p.id
                       AND (o.state <> 'live' OR NOT o.in_sync OR o.state_since > :now - :patience

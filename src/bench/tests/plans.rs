@@ -256,6 +256,7 @@ async fn nothing_reads_a_large_table_whole_on_postgres() {
     }
     broken.extend(whole_with_grown_fileservers(&source, &mut connection).await);
     broken.extend(merged_with_the_first_slice(&scratch, &source, &mut connection).await);
+    broken.extend(whole_with_a_large_slice(&scratch, &source, &mut connection).await);
     broken.extend(whole_after_a_loss(&scratch, &source, &mut connection).await);
     assert!(broken.is_empty(), "{broken:#?}");
     scratch.close().await;
@@ -285,14 +286,41 @@ async fn merged_with_the_first_slice(
     source: &Source,
     connection: &mut PgConnection,
 ) -> Vec<String> {
-    let slice = "UPDATE counters SET value = 300 WHERE name = 'audit_until'";
-    connection.execute(slice).await.expect("a slice");
+    suspect_a_slice(scratch, connection, 300).await;
+    steps_over_suspects(source, "with the first slice", |line| line.contains("Merge Cond")).await
+}
+
+/// What goals over suspects really read whole where the audit's slice is three in a hundred repositories, as the shipped one
+/// is in a fleet of some millions.
+async fn whole_with_a_large_slice(
+    scratch: &Scratch,
+    source: &Source,
+    connection: &mut PgConnection,
+) -> Vec<String> {
+    // A plan is made for the moment 0: what came to be after it would all be too young for a goal with patience.
+    for text in [
+        "UPDATE fileservers SET health_since = health_since - (SELECT created_at FROM fleet)",
+        "UPDATE replicas SET state_since = state_since - (SELECT created_at FROM fleet)",
+        "VACUUM (FULL, ANALYZE) fileservers, replicas, repositories",
+    ] {
+        connection.execute(text).await.expect("times are moved");
+    }
+    suspect_a_slice(scratch, connection, 1_000).await;
+    steps_over_suspects(source, "with a large slice", scans_a_large_table).await
+}
+
+/// Makes the ids up to `until` the only suspects, till the next refresh.
+async fn suspect_a_slice(scratch: &Scratch, connection: &mut PgConnection, until: i64) {
+    let slice =
+        |until: i64| sqlx::query("UPDATE counters SET value = $1 WHERE name = 'audit_until'").bind(until);
+    slice(until).execute(&mut *connection).await.expect("a slice");
     crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
     connection.execute("DELETE FROM suspect WHERE slight; ANALYZE suspect").await.expect("analyzed");
-    let broken =
-        steps_over_suspects(source, "with the first slice", |line| line.contains("Merge Cond")).await;
-    connection.execute("UPDATE counters SET value = 0 WHERE name = 'audit_until'").await.expect("no slice");
-    broken
+    slice(0).execute(connection).await.expect("no slice");
+}
+
+fn scans_a_large_table(line: &str) -> bool {
+    LARGE.iter().any(|table| line.contains(&format!("Seq Scan on {table} ")))
 }
 
 /// What goals over suspects really read whole once a fileserver of 300 is lost: one repository in a hundred is a suspect.
@@ -305,8 +333,7 @@ async fn whole_after_a_loss(
     connection.execute(lose).await.expect("lost");
     crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
     connection.execute("ANALYZE suspect, fileservers").await.expect("analyzed");
-    let reads = |line: &str| LARGE.iter().any(|table| line.contains(&format!("Seq Scan on {table} ")));
-    steps_over_suspects(source, "after a loss", reads).await
+    steps_over_suspects(source, "after a loss", scans_a_large_table).await
 }
 
 /// The steps that are `wrong` in the plans of goals over suspects, each with its goal and the `occasion`.
