@@ -103,7 +103,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
         // The figures are told whatever comes of it.
         let healing = std::panic::AssertUnwindSafe(|| heals(&mut fleet, &common, &clients, faults.count()));
         if std::panic::catch_unwind(healing).is_err() {
-            common.tell("the fleet did not heal: see above".to_owned());
+            common.tell(format!("the fleet did not heal: see above; {}", unfinished(&fleet)));
         }
         faults
     }));
@@ -233,6 +233,14 @@ fn heals(fleet: &mut Fleet, common: &Common, clients: &[Client], faults: usize) 
     if network::is_inside() && !left.stdout.is_empty() {
         common.tell(format!("git is left: {}", String::from_utf8_lossy(&left.stdout)));
     }
+}
+
+/// What is being done about findings that are still open, and what was: the last lines of a run are all that some logs keep.
+fn unfinished(fleet: &Fleet) -> String {
+    let attempts = "(SELECT goal, subject, state, progress FROM attempts LIMIT 10) UNION ALL \
+                    (SELECT goal, subject, outcome, left(message, 200) FROM attempt_history \
+                      WHERE finding_id IN (SELECT id FROM findings) ORDER BY id DESC LIMIT 10)";
+    format!("attempts: {}", fleet.postgres.ask("trued", attempts))
 }
 
 /// What the copies of a repository hold in the end, against everything that clients know.
