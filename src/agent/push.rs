@@ -36,6 +36,9 @@ pub struct PushSettings {
     pub announced: Duration,
     /// How long one waits with its objects for its turn. Default: ten minutes.
     pub waits: Duration,
+    /// How long of that it keeps its copy's old packs from being deleted, and at most as long again: nobody can tell one
+    /// that waits from one whose router is gone. Default: 30 seconds, well within what a packing waits for.
+    pub holds: Duration,
     /// How long it stays prepared after its vote, and for each of its commands. Default: ten seconds, and a
     /// millisecond.
     pub prepared: (Duration, Duration),
@@ -52,6 +55,7 @@ impl Default for PushSettings {
             most: 1_024,
             announced: Duration::from_mins(1),
             waits: Duration::from_mins(10),
+            holds: Duration::from_secs(30),
             prepared: (Duration::from_secs(10), Duration::from_millis(1)),
             loose: (20_000, Duration::from_secs(10)),
         }

@@ -86,13 +86,14 @@ impl Pushes {
         self.settings
     }
 
-    /// Forgets what is too old, from time to time.
+    /// Forgets what is too old, from time to time, and has those that wait long let go of their copies.
     pub(in crate::agent) async fn keep(self: Arc<Self>, cancel: CancellationToken) {
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(EVERY) => {}
+                () = tokio::time::sleep(EVERY.min(self.settings.holds)) => {}
             }
+            self.let_go();
             let old = self.take_old();
             // Their directories go with them.
             let _ = tokio::task::spawn_blocking(move || drop(old)).await;
@@ -234,6 +235,16 @@ impl Pushes {
         drop(sessions);
         drop(gone);
         Ok(())
+    }
+
+    fn let_go(&self) {
+        for session in self.lock().values_mut() {
+            if let State::Ready(ingested) = &mut session.state
+                && session.since.elapsed() >= self.settings.holds
+            {
+                ingested.let_go();
+            }
+        }
     }
 
     /// What nobody goes on with.

@@ -1,7 +1,8 @@
 //! Taking a push's objects: into a directory of their own, seen by nobody, checked as a client's word deserves.
 //!
 //! A pack stays a pack, however small: it is whole or not there, synced with two files, and packing anew is a repair
-//! of its own. Nothing that the repository holds is deleted while an ingest lives.
+//! of its own. Nothing that the repository holds is deleted while an ingest holds it; one that let go meanwhile is
+//! checked again before it is prepared.
 
 use super::super::objects::{LONG, broken, refused};
 use super::super::{disk, moves, opened};
@@ -10,12 +11,13 @@ use crate::agent::git::{GitCommand, RunningGit};
 use crate::agent::holds::Hold;
 use crate::agent::store::{Reservation, Store, Work};
 use crate::model::id::RepositoryId;
-use crate::model::wire::push::{IngestRequest, Ready};
+use crate::model::wire::push::{Command, IngestRequest, Ready};
 use crate::model::wire::{Progress, Refusal, RefusalCode};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::sync::CancellationToken;
 
 /// `PACK`, a version, the number of objects.
 const HEADER: usize = 12;
@@ -28,7 +30,8 @@ pub struct Ingested {
     pub(super) objects: Option<PathBuf>,
     pub(super) bytes: i64,
     room: Reservation,
-    _hold: Hold,
+    /// None: it let go, and what it builds on may have been deleted since.
+    hold: Option<Hold>,
 }
 
 impl Drop for Ingested {
@@ -74,7 +77,7 @@ async fn begin(store: &Store, id: RepositoryId, name: &str) -> Result<Ingested, 
         objects: Some(objects.clone()),
         bytes: 0,
         room: store.reserve(0)?,
-        _hold: hold,
+        hold: Some(hold),
     };
     disk::blocking(move || disk::make_directories(&root, &objects.join("pack"))).await?;
     Ok(ingested)
@@ -85,6 +88,34 @@ impl Ingested {
     #[must_use]
     pub fn objects(&self) -> Option<&Path> {
         self.objects.as_deref()
+    }
+
+    /// Lets the copy be packed while it waits.
+    pub fn let_go(&mut self) {
+        self.hold = None;
+    }
+
+    /// Holds the copy again if it let go, and looks whether everything is still there that these commands lead to.
+    ///
+    /// # Errors
+    /// `Rejected` where it is not; `Damaged`, `Cancelled`, `Failed`.
+    pub(super) async fn hold_again(
+        &mut self,
+        store: &Store,
+        id: RepositoryId,
+        commands: &[Command],
+        cancel: &CancellationToken,
+    ) -> Result<(), Refusal> {
+        if self.hold.is_some() {
+            return Ok(());
+        }
+        let hold = cancel.run_until_cancelled(store.holds.read(id)).await;
+        let hold = hold.ok_or_else(super::super::peer::cancelled)?;
+        if let Some(unfit) = connected::unfit(store, self, commands, cancel).await?.first() {
+            return Err(rejected(format!("{}: {}", unfit.name, unfit.why)));
+        }
+        self.hold = Some(hold);
+        Ok(())
     }
 
     /// A git in the repository that finds these objects too, and writes beside them alone.

@@ -51,6 +51,7 @@ pub async fn prepare(
     let copy = opened::open(store, id).await?;
     check(&ask.commands, copy.format)?;
     let identity = known(store, id, ask.base_version).await?;
+    ingested.hold_again(store, id, &ask.commands, cancel).await?;
     let as_expected = is_as_expected(store, id).await?;
     ingested.move_in().await?;
     reached("push.moved-in");

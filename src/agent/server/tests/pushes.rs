@@ -4,6 +4,7 @@ mod ends;
 mod fenced;
 mod killed;
 mod taken;
+mod waiting;
 
 use super::*;
 use crate::agent::PushSettings;
@@ -267,6 +268,18 @@ impl World {
     fn assert_whole(&self) {
         let here = format!("--git-dir={}", self.place().display());
         self.git(&[&here, "fsck", "--full", "--strict"], b"");
+    }
+}
+
+/// What long work of a worker ends with.
+async fn done<T: DeserializeOwned>(world: &World, action: Action, what: &str) -> T {
+    let grant = Grant { epoch: Some(1), ..grant(Role::Worker, action, Some(ID), "alpha") };
+    let ask = serde_json::to_vec(&ChecksumRequest::default()).unwrap();
+    let answer = world.send(Method::POST, &format!("/v1/repositories/{ID}/{what}"), &grant, ask).await;
+    let text = answer.text().await.unwrap();
+    match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
+        Line::Done(answer) => answer,
+        Line::Error(_) | Line::Progress(_) => panic!("{what}: {text}"),
     }
 }
 

@@ -108,18 +108,6 @@ async fn killed_at(point: &str) -> (World, Vec<Change>, Listing) {
     (world, commands, before)
 }
 
-/// What long work of a worker ends with.
-async fn done<T: DeserializeOwned>(world: &World, action: Action, what: &str) -> T {
-    let grant = Grant { epoch: Some(1), ..grant(Role::Worker, action, Some(ID), "alpha") };
-    let ask = serde_json::to_vec(&ChecksumRequest::default()).unwrap();
-    let answer = world.send(Method::POST, &format!("/v1/repositories/{ID}/{what}"), &grant, ask).await;
-    let text = answer.text().await.unwrap();
-    match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
-        Line::Done(answer) => answer,
-        Line::Error(_) | Line::Progress(_) => panic!("{what}: {text}"),
-    }
-}
-
 async fn is_put_right(point: &str, stands: bool) {
     let (world, commands, before) = killed_at(point).await;
     let mut then = before.clone();
