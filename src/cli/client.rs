@@ -345,8 +345,7 @@ mod tests {
         let directory = tempfile::tempdir().unwrap();
         let error = Client::new(&global(None, directory.path())).unwrap_err();
         assert_eq!(exit_of(&error), Exit::Unreachable);
-        let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-        let client = Client::new(&global(Some(&format!("http://{free}")), directory.path())).unwrap();
+        let client = Client::new(&global(Some("http://127.0.0.1:1"), directory.path())).unwrap();
         let error = client.get::<serde_json::Value>(&["status"], &[]).await.unwrap_err();
         assert_eq!(exit_of(&error), Exit::Unreachable);
         let error = Client::new(&global(Some("ftp://x"), directory.path())).unwrap_err();

@@ -250,8 +250,7 @@ async fn a_fileserver_that_refuses_connections_is_passed_over_and_then_not_asked
     let all = Fixture::open(&[Does::Serve, Does::Serve]).await;
     let db = all.scratch.database();
     // A port that nobody listens at.
-    let free = std::net::TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
-    fileservers::set_url(db, FileserverId(1), &format!("http://{free}")).await.unwrap();
+    fileservers::set_url(db, FileserverId(1), "http://127.0.0.1:1").await.unwrap();
     for _ in 0..6 {
         assert_eq!(all.get(REFS).await.1, "served by fs-1");
     }

@@ -30,6 +30,7 @@ mod large;
 mod many;
 mod pages;
 mod policy;
+mod ports;
 mod postgres;
 mod push;
 mod redis;

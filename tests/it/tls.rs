@@ -2,7 +2,8 @@
 
 use crate::router::{client, done};
 use crate::support::engine::Engine;
-use crate::support::fleet::{Fleet, free_port};
+use crate::support::fleet::Fleet;
+use crate::support::port::free_port;
 use crate::support::postgres::Server;
 use crate::support::process::{Process, trued};
 use crate::support::redis::Redis;

@@ -1,6 +1,6 @@
 //! A way to a fileserver that can be shut: nothing passes, or what is said there is done and its answer is lost.
 
-use super::fleet::free_port;
+use super::port::free_port;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::runtime::Runtime;

@@ -1,6 +1,7 @@
 //! A fleet of separate processes: controller, worker, agents, as a service would run them.
 
 use super::door::Door;
+use super::port::free_port;
 use super::process::{Process, trued};
 use super::up::{Copy, copies, goals_met_since};
 use super::{secs, until};
@@ -357,28 +358,4 @@ impl Fleet {
 /// Repairs of the fleet's own, so that a test may change them.
 fn write_shipped(directory: &Path) {
     trued::repair::library::write_shipped(&directory.join("repairs")).expect("repairs are written");
-}
-
-/// How many ports a process of tests has to itself, the first of which says so.
-const PORTS: u16 = 400;
-
-/// A port that nothing listens on just now, from a range apart from the one that the kernel gives out. A part that is down
-/// for a while finds its own free again: no other test of this process or another is given it before all others were.
-pub fn free_port() -> u16 {
-    use std::net::TcpListener;
-    use std::sync::OnceLock;
-    use std::sync::atomic::{AtomicU16, Ordering};
-    static OURS: OnceLock<(u16, TcpListener)> = OnceLock::new();
-    static NEXT: AtomicU16 = AtomicU16::new(0);
-    let (first, _) = OURS.get_or_init(|| {
-        let mut firsts = (0..30).map(|range| 20_000 + range * PORTS);
-        let held = |first| Some((first, TcpListener::bind(("127.0.0.1", first)).ok()?));
-        firsts.find_map(held).expect("a range of ports that no other tests have")
-    });
-    loop {
-        let port = first + 1 + NEXT.fetch_add(1, Ordering::Relaxed) % (PORTS - 1);
-        if TcpListener::bind(("127.0.0.1", port)).is_ok() {
-            return port;
-        }
-    }
 }

@@ -7,6 +7,7 @@ pub mod door;
 pub mod engine;
 pub mod fleet;
 pub mod history;
+pub mod port;
 pub mod postgres;
 pub mod process;
 pub mod proxy;

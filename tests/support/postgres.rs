@@ -1,6 +1,6 @@
 //! PostgreSQL servers of the test's own: started, stopped, paused, copied as standbys, promoted.
 
-use super::fleet::free_port;
+use super::port::free_port;
 use super::process::Process;
 use super::{secs, until};
 use std::os::unix::process::CommandExt as _;

@@ -21,7 +21,7 @@ impl Redis {
     pub fn place() -> Option<Self> {
         let installed = Command::new("redis-server").arg("--version").output().is_ok();
         installed.then(|| Self {
-            port: super::fleet::free_port(),
+            port: super::port::free_port(),
             address: "127.0.0.1".to_owned(),
             directory: tempfile::tempdir().expect("a directory"),
             server: None,

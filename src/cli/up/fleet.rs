@@ -171,6 +171,11 @@ mod tests {
         assert_ne!(port(&other), port(&first));
         let known = port(&first);
         drop(first);
-        assert_eq!(port(&free(known).unwrap()), known);
+        // A process that another test starts just then has the listener too, until its program is loaded.
+        let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
+        while port(&free(known).unwrap()) != known {
+            assert!(std::time::Instant::now() < deadline, "{known} is free, and is not taken again");
+            std::thread::yield_now();
+        }
     }
 }
