@@ -287,19 +287,18 @@ impl Fleet {
 
     /// Works until nothing is left, and tells how the last attempt ended, and its words.
     pub(super) async fn end(&mut self) -> (String, String) {
-        let stop = self.work(quick());
+        let stop = CancellationToken::new();
+        let mut working = JoinSet::new();
+        working.spawn(self.worker(quick()).run(stop.clone()));
         self.until_none_lives().await;
         stop.cancel();
+        // A claim that is still on its way would take what the test admits next, and raise its epoch.
+        working.join_all().await;
         self.history().await
     }
 
     pub(super) async fn until_none_lives(&self) {
-        let none = async {
-            while !attempts::live(self.db()).await.unwrap().is_empty() {
-                tokio::time::sleep(Duration::from_millis(20)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(90), none).await.expect("every attempt ends");
+        soon(async || attempts::live(self.db()).await.unwrap().is_empty().then_some(())).await;
     }
 
     pub(super) async fn replica(&self, number: usize) -> Option<Replica> {
@@ -322,13 +321,21 @@ impl Fleet {
     }
 
     pub(super) async fn until_open(&self, long_calls: usize) {
-        let open = async {
-            while self.open.load(Ordering::SeqCst) != long_calls {
-                tokio::time::sleep(Duration::from_millis(10)).await;
-            }
-        };
-        tokio::time::timeout(Duration::from_secs(90), open).await.expect("so many long calls");
+        soon(async || (self.open.load(Ordering::SeqCst) == long_calls).then_some(())).await;
     }
+}
+
+/// Waits for what comes about.
+pub(super) async fn soon<T>(mut look: impl AsyncFnMut() -> Option<T>) -> T {
+    let found = async {
+        loop {
+            if let Some(found) = look().await {
+                return found;
+            }
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(90), found).await.expect("it comes about")
 }
 
 /// Settings under which nothing waits long.

@@ -1,6 +1,6 @@
 //! The worker against real SQL and agents in memory: what it does, and what it must not do.
 
-use super::testing::{Faulty, GENERATION, fleet, quick, sum, verdict};
+use super::testing::{Faulty, GENERATION, fleet, quick, soon, sum, verdict};
 use super::{Programs, Settings};
 use crate::database::replicas::begin_copy;
 use crate::database::scratch::Scratch;
@@ -43,19 +43,6 @@ mod pushing;
 mod removal;
 mod staying;
 mod tidying;
-
-/// Waits for what comes about.
-async fn soon<T>(mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let found = async {
-        loop {
-            if let Some(found) = look().await {
-                return found;
-            }
-            tokio::time::sleep(Duration::from_millis(10)).await;
-        }
-    };
-    tokio::time::timeout(Duration::from_secs(90), found).await.expect("it comes about")
-}
 
 on_each_engine! {
 async fn a_resynced_replica_is_in_sync_because_it_was_compared(scratch) {
@@ -351,6 +338,26 @@ async fn a_silent_fileserver_uses_up_no_try(scratch) {
     assert_eq!((outcome.as_str(), message.as_str()), ("cancelled", "fileserver fs-1 is offline"));
     let finding = findings::of_repository(fleet.db(), fleet.repository.id).await.unwrap().remove(0);
     assert_eq!(finding.tries, 0);
+}
+
+async fn a_renewal_that_holds_its_row_only_puts_the_cancelling_off(scratch) {
+    // With one writer nobody holds a row.
+    if scratch.url().starts_with("sqlite:") {
+        return;
+    }
+    let fleet = fleet(scratch, 3, 3).await;
+    fleet.admit(Step::Verify, None, 3).await;
+    attempts::claim(fleet.db(), "w", 1, 60_000, &["verify"]).await.unwrap();
+    fileservers::record_verdicts(fleet.db(), &[verdict(fleet.ids[2], Health::Offline)]).await.unwrap();
+    let pool = sqlx::PgPool::connect(fleet.scratch.url()).await.unwrap();
+    let mut renewal = pool.begin().await.unwrap();
+    sqlx::query("UPDATE attempts SET lease_until = lease_until + 1").execute(&mut *renewal).await.unwrap();
+    assert_eq!(attempts::cancel_obsolete(fleet.db(), 10).await.unwrap(), 0, "a round waits for nobody");
+    let mut rounds = std::pin::pin!(fleet.cancel());
+    assert!(tokio::time::timeout(Duration::from_millis(500), &mut rounds).await.is_err(), "it still runs");
+    renewal.commit().await.unwrap();
+    rounds.await;
+    assert_eq!(fleet.history().await, ("cancelled".into(), "its destination does not answer".into()));
 }
 
 async fn what_runs_at_the_end_of_the_grace_is_handed_back_with_its_number(scratch) {

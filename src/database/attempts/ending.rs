@@ -219,7 +219,8 @@ pub async fn anything_over(db: &Database) -> Result<(bool, bool)> {
 }
 
 /// Ends attempts whose lease ran out as lost, at most `limit`; their findings are ready at once. Returns them
-/// as they were. A lease from before the clock went back is shortened first: a worker that lives renews it.
+/// as they were. A lease from before the clock went back is shortened first: a worker that lives renews it. One whose row
+/// is held just now is left to the next call.
 ///
 /// # Errors
 /// When the engine fails.
@@ -263,7 +264,7 @@ async fn try_take_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
 /// Cancels queued and running attempts whose finding is closed or whose source or destination is offline; their
 /// workers notice at the next renewal. A running one may go on for 30 s after its finding closed: it closed, most
 /// likely, because of it. An operator's own program may be about just that: a fileserver that is offline. Returns
-/// how many.
+/// how many. One whose row is held just now, as by a renewal, is left to the next call.
 ///
 /// # Errors
 /// When the engine fails.

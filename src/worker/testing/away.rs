@@ -1,9 +1,10 @@
 //! What the agents in memory do when copies are taken away, and calls that stop half-way.
 
 use super::super::Worker;
-use super::{Agent, Disks, Fleet, Open, SECRET, act, line, quick, refuse};
-use crate::database::{Database, fileservers};
+use super::{Agent, Disks, Fleet, Open, SECRET, act, line, quick, refuse, soon};
+use crate::database::{Database, attempts, fileservers};
 use crate::fleet::CallError;
+use crate::model::attempt::AttemptState;
 use crate::model::checksum::Checksum;
 use crate::model::grant::{End, GRANT_HEADER, Grant};
 use crate::model::id::RepositoryId;
@@ -124,9 +125,27 @@ impl Fleet {
             runtime.shutdown_background();
         }
         self.until_open(0).await;
-        let expired = "UPDATE attempts SET lease_until = 0 WHERE state = 'running' RETURNING 1";
-        self.number_if_any(expired).await;
-        crate::database::attempts::take_lost(self.db(), 10).await.unwrap();
+        self.in_rounds(async || {
+            let expired = "UPDATE attempts SET lease_until = 0 WHERE state = 'running' RETURNING 1";
+            self.number_if_any(expired).await;
+            attempts::take_lost(self.db(), 10).await.unwrap();
+        })
+        .await;
+    }
+
+    /// Cancels the running attempt, which is obsolete.
+    pub(in crate::worker) async fn cancel(&self) {
+        self.in_rounds(async || _ = attempts::cancel_obsolete(self.db(), 10).await.unwrap()).await;
+    }
+
+    /// Again and again until no attempt runs, as dispatch does: one round passes over a row that a renewal holds just then.
+    async fn in_rounds(&self, round: impl AsyncFn()) {
+        soon(async || {
+            round().await;
+            let live = attempts::live(self.db()).await.unwrap();
+            live.iter().all(|attempt| attempt.state != AttemptState::Running).then_some(())
+        })
+        .await;
     }
 
     /// As `number`, where there may be no row.

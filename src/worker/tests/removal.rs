@@ -131,7 +131,7 @@ async fn an_agent_that_dies_at_any_point_of_a_removal_is_asked_again(scratch) {
         fleet.until_open(1).await;
         // Silent: its attempt is cancelled, and uses up no try.
         fileservers::record_verdicts(fleet.db(), &[verdict(fleet.ids[3], Health::Offline)]).await.unwrap();
-        attempts::cancel_obsolete(fleet.db(), 10).await.unwrap();
+        fleet.cancel().await;
         fleet.until_open(0).await;
         stop.cancel();
         assert_eq!(fleet.replica(4).await.unwrap().state, ReplicaState::Removing, "{point}: unknown is maybe gone");
