@@ -35,11 +35,11 @@ struct Side<'a> {
     bytes: i64,
 }
 
-/// Pushes in turns, each to another repository.
+/// Pushes in turns, each to another repository, which it makes larger by `adds` bytes.
 ///
 /// # Errors
 /// When the engine fails.
-pub async fn measure(with: &Scratch, repositories: i64, turns: i64) -> anyhow::Result<Vec<Cost>> {
+pub async fn measure(with: &Scratch, repositories: i64, turns: i64, adds: i64) -> anyhow::Result<Vec<Cost>> {
     let without = with.like().await?;
     let sample = Sample { repositories, fileservers: 30, racks: 10, wanted: 3, stale: 100, seed: 1 };
     for scratch in [with, &without] {
@@ -53,7 +53,7 @@ pub async fn measure(with: &Scratch, repositories: i64, turns: i64) -> anyhow::R
             let before = sample::logged(db, true).await?;
             let began = Instant::now();
             for number in 0..TURN {
-                push(side.scratch, RepositoryId(1 + (turn * TURN + number) * 7 % repositories)).await?;
+                push(side.scratch, RepositoryId(1 + (turn * TURN + number) * 7 % repositories), adds).await?;
             }
             side.turns.push(began.elapsed());
             side.bytes += sample::logged(db, false).await? - before;
@@ -69,10 +69,9 @@ pub async fn measure(with: &Scratch, repositories: i64, turns: i64) -> anyhow::R
 }
 
 /// As a router does it: opened, voted for by all, committed with the size that it has now.
-pub(super) async fn push(scratch: &Scratch, repository: RepositoryId) -> anyhow::Result<()> {
+pub(super) async fn push(scratch: &Scratch, repository: RepositoryId, adds: i64) -> anyhow::Result<()> {
     let db = scratch.database();
-    let mut rows = repositories::by_ids(db, &[repository]).await?;
-    let row = rows.pop().context("a repository of the sample")?;
+    let row = repositories::by_id(db, repository).await?.context("a repository of the sample")?;
     let places = pushes::places(db, repository).await?;
     let live = places.iter().filter(|place| place.state == ReplicaState::Live && place.in_sync);
     let ready: Vec<_> = live.map(|place| place.id).collect();
@@ -90,6 +89,6 @@ pub(super) async fn push(scratch: &Scratch, repository: RepositoryId) -> anyhow:
     };
     let Opened::Open(open) = pushes::open(db, &opening).await? else { anyhow::bail!("a push did not open") };
     let closing = Closing { repository, id: open.id, epoch: open.epoch, base_version: open.base_version };
-    pushes::commit(db, closing, &new, &ready, row.bytes + 1_000).await?;
+    pushes::commit(db, closing, &new, &ready, row.bytes.saturating_add(adds)).await?;
     Ok(())
 }

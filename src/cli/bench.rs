@@ -68,9 +68,10 @@ pub async fn run(global: &Global, ask: BenchCommand) -> anyhow::Result<Exit> {
             let costs = answers::measure(&scratch, open, rounds, &program).await?;
             output::answer(global.output, &costs, || of_answers(&costs))?;
         }
-        BenchVerb::PushCost { repositories, turns, database } => {
+        BenchVerb::PushCost { repositories, turns, adds, database } => {
+            let adds = value::size(&adds).map_err(Failure::usage)?;
             let scratch = beside(global, &database).await?;
-            let costs = push_cost::measure(&scratch, repositories, turns).await?;
+            let costs = push_cost::measure(&scratch, repositories, turns, adds).await?;
             output::answer(global.output, &json!({ "pushes": costs }), || of_pushes(&costs))?;
         }
         BenchVerb::Agents(ask) => {

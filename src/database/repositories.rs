@@ -52,6 +52,22 @@ pub async fn ids_of_names(db: &Database, names: &[String]) -> Result<BTreeMap<St
     Ok(rows.into_iter().collect())
 }
 
+/// The one with this id, removed or not.
+///
+/// # Errors
+/// When the engine fails.
+pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>> {
+    // Not `by_ids`: PostgreSQL plans a statement about a short list anew at every call, and every push and attempt asks this.
+    let row: Option<RepositoryRow> = on!(db, p => sqlx::query_as(
+        "/* repositories::by_id */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, checksum_key, \
+                push_epoch, repair_epoch, write_lock_until, removed_at \
+           FROM repositories WHERE id = $1",
+    )
+    .bind(id).fetch_optional(p).await)
+    .doing("looking up a repository")?;
+    row.map(TryInto::try_into).transpose()
+}
+
 /// Those with these ids, in no order; missing ones are left out. At most 10,000 ids a call.
 ///
 /// # Errors

@@ -281,7 +281,7 @@ pub async fn look_up(api: &Api, name: &str) -> Result<Option<Repository>, Proble
         return Ok(Some(one));
     }
     let Ok(number) = name.parse() else { return Ok(None) };
-    Ok(repositories::by_ids(&api.db, &[RepositoryId(number)]).await?.pop())
+    Ok(repositories::by_id(&api.db, RepositoryId(number)).await?)
 }
 
 /// All fileservers by number.

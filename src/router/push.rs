@@ -158,8 +158,7 @@ impl Pushing {
         let texts = repairs::texts(&self.database).await?;
         let kept = texts.get(SETTLE).and_then(|text| Repair::parse(SETTLE, SETTLE, text).ok());
         let repair = kept.or_else(|| library::shipped().ok()?.get(SETTLE).cloned());
-        let rows = repositories::by_ids(&self.database, &[id]).await?;
-        let bytes = rows.first().map_or(0, |row| row.bytes);
+        let bytes = repositories::by_id(&self.database, id).await?.map_or(0, |row| row.bytes);
         let longest = repair.and_then(|repair| u64::try_from(repair.deadline.for_bytes(bytes)).ok());
         let standstill = longest.map(Duration::from_millis);
         let Settings { lease, patience, .. } = self.settings;

@@ -45,7 +45,7 @@ pub async fn adopt(settler: &Settler<'_>, id: RepositoryId, from: FileserverId) 
             "a push was accepted after the wish, and would be lost: wish it again if it is meant",
         );
     }
-    let Some(row) = repositories::by_ids(settler.database, &[id]).await?.pop() else {
+    let Some(row) = repositories::by_id(settler.database, id).await? else {
         return refused("there is no such repository");
     };
     if !places.iter().any(|place| place.id == from && reads(place)) {

@@ -216,8 +216,8 @@ impl Worker {
         let (Some(id), place) = (plan.repository_id, plan.destination_id) else {
             return attempt.subject.to_string();
         };
-        let repository = repositories::by_ids(&self.database, &[id]).await.unwrap_or_default();
-        let name = repository.into_iter().next().map_or_else(|| format!("repository {id}"), |one| one.name);
+        let repository = repositories::by_id(&self.database, id).await.unwrap_or_default();
+        let name = repository.map_or_else(|| format!("repository {id}"), |one| one.name);
         let Some(place) = place else { return name };
         let place = fileservers::by_ids(&self.database, &[place]).await.unwrap_or_default().pop();
         format!("{name} on {}", place.map_or_else(|| "a fileserver that is gone".to_owned(), |one| one.name))

@@ -116,7 +116,7 @@ impl Worker {
     async fn about(&self, subject: &Subject) -> Result<About, Outcome> {
         let mut about = About { kind: subject.kind().as_str(), ..About::default() };
         if let Some(id) = subject.repository() {
-            let Some(known) = repositories::by_ids(&self.database, &[id]).await?.pop() else {
+            let Some(known) = repositories::by_id(&self.database, id).await? else {
                 return Err(Outcome::Stale("there is no such repository any more".into()));
             };
             (about.repository_id, about.repository) = (Some(id.0), Some(known.name));

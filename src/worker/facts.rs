@@ -41,7 +41,7 @@ impl Facts {
         id: RepositoryId,
         attempt: &Attempt,
     ) -> database::Result<Option<Self>> {
-        let Some(repository) = repositories::by_ids(db, &[id]).await?.pop() else { return Ok(None) };
+        let Some(repository) = repositories::by_id(db, id).await? else { return Ok(None) };
         let replicas = repositories::replicas_of(db, &[id]).await?;
         let named = [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
         let ids: Vec<_> =
@@ -57,7 +57,7 @@ impl Facts {
         if pushes::standing(db, self.repository.id).await?.ahead.is_some() {
             return Ok(true);
         }
-        let now = repositories::by_ids(db, &[self.repository.id]).await?.pop();
+        let now = repositories::by_id(db, self.repository.id).await?;
         let same = now.is_some_and(|now| {
             now.version == self.repository.version && now.push_epoch == self.repository.push_epoch
         });

@@ -73,7 +73,7 @@ fn each_measurement_answers_with_its_figures() {
         assert_eq!(whole(one, "/status"), Some(200), "{one}");
         assert!(number(one, "/slowest_ms") >= number(one, "/median_ms") && number(one, "/bytes") > 0.0);
     }
-    let pushes = bench(&database, "push-cost --repositories 1000 --turns 1");
+    let pushes = bench(&database, "push-cost --repositories 1000 --turns 1 --adds 1MiB");
     assert!(number(&pushes, "/pushes/0/push_ms") > 0.0 && number(&pushes, "/pushes/0/bytes") > 0.0);
     let attempts = bench(&database, "attempts --open 200 --for 5s");
     assert!(number(&attempts, "/attempts/0/per_second") > 0.0);

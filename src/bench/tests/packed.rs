@@ -18,7 +18,7 @@ async fn copies_are_to_be_packed_after_more_than_twenty_pushes() {
         let goal = goals.iter().find(|goal| goal.name == "replicas-packed").unwrap();
         for (pushes, found) in [(1, 0), (20, 3)] {
             for _ in 0..pushes {
-                push(&scratch, RepositoryId(1)).await.unwrap();
+                push(&scratch, RepositoryId(1), 1_000).await.unwrap();
             }
             assert_eq!(source.collect(goal, 10).await.unwrap().0.len(), found);
         }

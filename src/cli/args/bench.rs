@@ -125,6 +125,9 @@ pub enum BenchVerb {
         /// Turns of 25 pushes, in each of the two.
         #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(i64).range(1..=10_000), value_name = "N")]
         turns: i64,
+        /// By how much each push makes its repository larger; these have 10 kB to 4 MB.
+        #[arg(long, default_value = "1000", value_parser = checked_size, value_name = "SIZE")]
+        adds: String,
         /// The engine.
         #[command(flatten)]
         database: Named,

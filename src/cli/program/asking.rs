@@ -87,9 +87,9 @@ impl Names for Known {
 
     fn name(&self, id: RepositoryId) -> BoxFuture<'_, Result<Option<String>, String>> {
         async move {
-            let found = repositories::by_ids(&self.0, &[id]).await;
+            let found = repositories::by_id(&self.0, id).await;
             let found = found.map_err(|error| super::super::failure::sentence(&error.into()))?;
-            Ok(found.into_iter().next().map(|repository| repository.name))
+            Ok(found.map(|repository| repository.name))
         }
         .boxed()
     }

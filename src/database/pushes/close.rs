@@ -21,8 +21,8 @@ pub struct Closing {
 }
 
 /// The push stands: the next version with the new checksum. `equal`: copies that have it, voters and followers alike;
-/// every other one is not in sync from now on. `bytes`: of the largest of them; 0: not measured. `false`: somebody
-/// has taken the push over, and nothing was written.
+/// every other one is not in sync from now on. `bytes`: of the largest of them; 0: not measured. The repository has that
+/// size from now on, its copies to within a thirty-second. `false`: somebody has taken the push over, and nothing was written.
 ///
 /// # Errors
 /// When the engine fails.
@@ -123,12 +123,13 @@ pub(super) async fn next_version(
     );
     within!(&mut *tx, c => sqlx::query(text).bind(push.repository).bind(equal).execute(c).await.map(drop))
         .doing(doing)?;
-    // Who is still in sync is equal. A push adds a pack, and more than twenty ask for packing. They are added 21 at a time:
-    // an index looks at their number, and a row in which it changes is entered anew into all indexes.
+    // Who is still in sync is equal. Indexes look at a copy's packs and size, and a row in which either changes is entered anew
+    // into all indexes. So packs, of which more than twenty ask for packing, are added 21 at a time, and the size is written
+    // with them, or when it is off by more than a thirty-second.
     within!(tx, c => sqlx::query(
         "/* pushes::in_step */ UPDATE replicas SET version = $2, checksum = $3, checksum_key = $4, \
            packs = packs + CASE WHEN CAST($2 AS BIGINT) % 21 = 0 THEN 21 ELSE 0 END, \
-           bytes = CASE WHEN $5 > 0 THEN $5 ELSE bytes END \
+           bytes = CASE WHEN $5 > 0 AND (CAST($2 AS BIGINT) % 21 = 0 OR abs(bytes - $5) > bytes / 32) THEN $5 ELSE bytes END \
           WHERE repository_id = $1 AND state <> 'creating' AND in_sync",
     )
     .bind(push.repository).bind(push.base_version + 1).bind(checksum.sum.to_vec()).bind(checksum.key).bind(bytes)

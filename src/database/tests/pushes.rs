@@ -82,6 +82,26 @@ on_each_engine! {
         assert!(!pushes::abort(db, closing(id, &open), &[]).await.expect("asked"), "and closed once");
     }
 
+    async fn the_size_of_a_copy_follows_pushes_in_steps_and_that_of_its_repository_at_once(db) {
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        let pushed = async |bytes| {
+            let open = opened(db, id, version(db, id).await, &on).await;
+            assert!(pushes::commit(db, closing(id, &open), &sum(2), &on, bytes).await.expect("closed"));
+            let row = repositories::by_id(db, id).await.expect("asked").expect("a repository");
+            (row.bytes, replica(db, id, on[0]).await.bytes)
+        };
+        assert_eq!(pushed(3_200_000).await, (3_200_000, 3_200_000));
+        assert_eq!(pushed(3_300_000).await, (3_300_000, 3_200_000), "off by a thirty-second, and no more");
+        assert_eq!(pushed(3_300_001).await, (3_300_001, 3_300_001), "small steps add up");
+        assert_eq!(pushed(3_000_000).await, (3_000_000, 3_000_000), "downwards too");
+        assert_eq!(pushed(0).await, (3_000_000, 3_000_000), "not measured");
+        while version(db, id).await < 20 {
+            assert_eq!(pushed(3_000_001).await, (3_000_001, 3_000_000));
+        }
+        assert_eq!(pushed(3_000_002).await, (3_000_002, 3_000_002), "with the packs");
+    }
+
     async fn only_one_is_open_and_it_builds_on_what_is_there(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;

@@ -207,7 +207,7 @@ async fn wait(pushing: &Pushing, id: RepositoryId, ahead: Ahead) -> database::Re
     }
     let began = Instant::now();
     // Before: the database may be away afterwards, and just then it matters.
-    let repository = database::repositories::by_ids(&pushing.database, &[id]).await?.pop();
+    let repository = database::repositories::by_id(&pushing.database, id).await?;
     let ended = pushing.settle(id, None).await?;
     // Whom the settling did not reach is behind now.
     if ended == Ended::Committed {

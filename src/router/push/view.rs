@@ -39,7 +39,7 @@ impl View {
     /// Reads it; none: there is no such repository any more.
     pub(super) async fn read(pushing: &Pushing, id: RepositoryId) -> database::Result<Option<Self>> {
         let db = &pushing.database;
-        let row = repositories::by_ids(db, &[id]).await?.pop().filter(|row| row.removed_at.is_none());
+        let row = repositories::by_id(db, id).await?.filter(|row| row.removed_at.is_none());
         let Some(repository) = row else { return Ok(None) };
         let mut takers = pushes::places(db, id).await?;
         let read = takers.iter().filter(|place| place.is_read()).count();
