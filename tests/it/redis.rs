@@ -8,7 +8,7 @@ use crate::support::fleet::Fleet;
 use crate::support::history::{self, Ended};
 use crate::support::redis::Redis;
 use crate::support::source::{references, small};
-use crate::support::{promised, secs, until};
+use crate::support::{promised, secs, until, until_or_tell};
 
 /// A sweep that is long enough to be told from a reminder.
 const SWEEP_MS: i64 = 12_000;
@@ -48,9 +48,9 @@ fn whatever_happens_to_redis_each_finding_is_repaired_once_and_at_most_a_sweep_l
     fleet.met(60);
     fleet.workers[0].signal("STOP");
     listening(&redis, 0);
-    let mut woken = 0;
+    let (mut woken, failed) = (0, deliveries_failed(&fleet));
     let flushed = one_more_copy_while(&fleet, "r2", || {
-        woken = loses_its_reminder(&redis, &fleet);
+        woken = loses_its_reminder(&redis, &fleet, failed);
     });
     redis.done("CLIENT PAUSE 6000 ALL");
     let paused = one_more_copy(&fleet, "r3");
@@ -129,17 +129,30 @@ fn listening(redis: &Redis, workers: usize) {
 }
 
 /// Flushes Redis while it holds the reminder of an attempt that is queued: the only worker is stopped meanwhile, and its last
-/// question is over. Says when it woke.
-fn loses_its_reminder(redis: &Redis, fleet: &Fleet) -> i64 {
+/// question is over. A reminder is sent once: where more deliveries have `failed` than before, as they do when the machine stalls
+/// for two seconds, it may be lost already. Says when the worker woke.
+fn loses_its_reminder(redis: &Redis, fleet: &Fleet, failed: usize) -> i64 {
+    let story = || format!("{:#}\n{}", fleet.json(&["status"]), fleet.said());
+    let is_queued = || match history::queued(&fleet.database_url) {
+        repairs if repairs.iter().any(|repair| repair == "re-replicate") => Ok(()),
+        repairs => Err(format!("{repairs:?}")),
+    };
+    // A dispatcher rests for up to half a minute while its database is slow.
+    until_or_tell("the attempt is queued", secs(90), is_queued, story);
     let held = || redis.ask("KEYS trued:*:reminders").unwrap_or_default();
-    until("Redis holds a reminder", secs(30), || match held() {
-        keys if keys.contains(":reminders") => Ok(()),
+    let is_sent = || match held() {
+        keys if keys.contains(":reminders") || deliveries_failed(fleet) > failed => Ok(()),
         keys => Err(keys),
-    });
+    };
+    until_or_tell("Redis holds a reminder", secs(30), is_sent, story);
     redis.done("FLUSHALL");
     assert!(!held().contains(":reminders"), "it is lost");
     fleet.workers[0].signal("CONT");
     trued::clock::now()
+}
+
+fn deliveries_failed(fleet: &Fleet) -> usize {
+    fleet.said().matches("Redis does not carry reminders").count()
 }
 
 fn redis_is_away(fleet: &Fleet, away: bool) {

@@ -1,10 +1,13 @@
 //! What SQL remembers of attempts, read past the program.
 
+use sqlx::FromRow;
+use sqlx::postgres::PgRow;
+use sqlx::sqlite::SqliteRow;
 use std::str::FromStr as _;
 use trued::controller::schedule;
 
 /// One ended attempt.
-#[derive(Debug, Clone, sqlx::FromRow)]
+#[derive(Debug, Clone, FromRow)]
 pub struct Ended {
     pub repository: i64,
     pub repair: String,
@@ -22,17 +25,30 @@ const TEXT: &str = "SELECT repository_id AS repository, repair, outcome, epoch, 
 
 /// All ended attempts, in the order of their ends.
 pub fn attempts(url: &str) -> Vec<Ended> {
+    rows(url, TEXT)
+}
+
+/// The repairs of all attempts that wait for a worker.
+pub fn queued(url: &str) -> Vec<String> {
+    let found: Vec<(String,)> = rows(url, "SELECT repair FROM attempts WHERE state = 'queued' ORDER BY id");
+    found.into_iter().map(|(repair,)| repair).collect()
+}
+
+fn rows<T>(url: &str, text: &'static str) -> Vec<T>
+where
+    T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, PgRow> + Send + Unpin,
+{
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(async {
         if url.starts_with("sqlite:") {
             use sqlx::ConnectOptions as _;
             let options = sqlx::sqlite::SqliteConnectOptions::from_str(url).expect("a URL").read_only(true);
             let mut connection = options.connect().await.expect("the file opens");
-            sqlx::query_as(TEXT).fetch_all(&mut connection).await.expect("rows")
+            sqlx::query_as(text).fetch_all(&mut connection).await.expect("rows")
         } else {
             use sqlx::Connection as _;
             let mut connection = sqlx::PgConnection::connect(url).await.expect("the server answers");
-            sqlx::query_as(TEXT).fetch_all(&mut connection).await.expect("rows")
+            sqlx::query_as(text).fetch_all(&mut connection).await.expect("rows")
         }
     })
 }

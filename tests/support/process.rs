@@ -145,10 +145,23 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal by name to one process.
+/// Sends a signal by name to one process. One that is to stop has stopped afterwards: `kill` does not wait for that, and on a
+/// busy machine threads go on until the one that was told has its turn.
 pub fn signal(pid: i32, name: &str) {
     let status = Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status();
     assert!(status.is_ok_and(|status| status.success()), "kill -{name} {pid}");
+    if name == "STOP" {
+        let stands = || if runs(pid) { Err(held_up(pid, "")) } else { Ok(()) };
+        super::until("every thread has stopped", super::secs(60), stands);
+    }
+}
+
+/// Whether any thread of it is neither stopped nor gone.
+fn runs(pid: i32) -> bool {
+    let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
+    threads
+        .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
+        .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with(['T', 't', 'Z', 'X'])))
 }
 
 #[allow(clippy::disallowed_methods, reason = "a reader thread that ends with its pipe")]
