@@ -120,8 +120,8 @@ pub struct Story {
     pub in_vain: i64,
     /// Repairs a second, from the first one's start.
     pub attempts_per_s: f64,
-    /// What each has cost, everything included.
-    pub each: Each,
+    /// What each has cost, everything included. None: no repair was done.
+    pub each: Option<Each>,
     /// What all of it has cost.
     pub whole: Each,
     /// Whose processors' time that was.
@@ -332,7 +332,8 @@ async fn watch(
         // Until the backlog is there, each look is a time that is told.
         looked = if story.backlog_s.is_some() { look.elapsed() } else { Duration::ZERO };
     }
-    (story.each, story.whole) = (meter.each(db, story.attempts).await?, meter.each(db, 1).await?);
+    story.each = (story.attempts > 0).then_some(meter.each(db, story.attempts).await?);
+    story.whole = meter.each(db, 1).await?;
     let worker = ms(others.worker.spent().saturating_sub(before.0));
     let agents = ms(others.agents.spent().saturating_sub(before.1));
     let controller = (story.whole.cpu_ms - worker - agents).max(0.0);

@@ -327,7 +327,7 @@ fn of_pushes(costs: &[push_cost::Cost]) -> String {
 fn of_loss(story: &loss::Story) -> String {
     let seconds =
         |time: Option<f64>| time.map_or_else(|| "not yet".to_owned(), |time| format!("{time:.1} s"));
-    let part = |ms: Option<f64>| each(ms.map(|ms| ms / ratio(story.attempts, 1).max(1.0)));
+    let part = |ms: Option<f64>| each(story.each.and(ms).map(|ms| ms / ratio(story.attempts, 1)));
     let whole = |ms: Option<f64>| each(ms.map(|ms| ms / 1e3));
     let goals: Vec<_> =
         story.of_goals.iter().map(|(goal, done)| format!("{goal} {}", number(*done))).collect();
@@ -339,9 +339,9 @@ fn of_loss(story: &loss::Story) -> String {
         ("to the end: all repaired, or there again", seconds(story.done_s)),
         ("repairs done", number(story.attempts)),
         ("a second", format!("{:.0}", story.attempts_per_s)),
-        ("log bytes each", each(story.each.log_bytes)),
-        ("transactions each", each(story.each.transactions)),
-        ("statements each", each(story.each.statements)),
+        ("log bytes each", each(story.each.and_then(|one| one.log_bytes))),
+        ("transactions each", each(story.each.and_then(|one| one.transactions))),
+        ("statements each", each(story.each.and_then(|one| one.statements))),
         ("CPU ms each: controller", part(Some(story.parts.controller))),
         ("CPU ms each: worker", part(Some(story.parts.worker))),
         ("CPU ms each: database", part(story.parts.database)),

@@ -91,6 +91,18 @@ fn a_loss_is_told_from_its_beginning_to_its_end() {
     assert!(number(&story, "/attempts") >= number(&story, "/evaluations/0/opened"));
     assert!(whole(&story, "/of_goals/replicas-suffice") >= whole(&story, "/attempts"), "{story:#}");
     assert!(number(&story, "/parts/controller") > 0.0, "{story:#}");
+    assert!(number(&story, "/each/cpu_ms") < number(&story, "/whole/cpu_ms"), "{story:#}");
+}
+
+/// Without a worker nothing is repaired: what was spent meanwhile is not the cost of one repair.
+#[test]
+fn a_loss_without_repairs_tells_no_cost_of_each() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let database = format!("sqlite:{}", directory.path().join("sample.db").display());
+    bench(&database, "fleet --repositories 60 --fileservers 6 --racks 6 --stale 0%");
+    let story = bench(&database, "agents --concurrency 0 --grace 1s --schedule */2_*_*_*_*_* --for 3s");
+    assert_eq!(whole(&story, "/attempts"), Some(0), "{story:#}");
+    assert!(story["each"].is_null() && number(&story, "/whole/cpu_ms") > 0.0, "{story:#}");
 }
 
 /// All fileservers of a rack fall silent, and return.
