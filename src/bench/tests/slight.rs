@@ -49,7 +49,8 @@ async fn found(source: &Source, goals: &[Goal]) -> Vec<BTreeSet<String>> {
     for goal in goals {
         let (rows, _) = source.collect(goal, 10_000).await.unwrap();
         let told = |row: &Exception| {
-            format!("{}: {} {} {:?} {:?}", goal.name, row.subject, row.priority, row.reason, row.evidence)
+            let Exception { subject, priority, reason, hints, evidence } = row;
+            format!("{}: {subject} {priority} {reason:?} {hints:?} {evidence:?}", goal.name)
         };
         all.push(rows.iter().map(told).collect());
     }
