@@ -108,10 +108,10 @@ fn whatever_becomes_of_a_file_its_last_good_version_runs_on_and_people_are_told(
         let differs = |edit: &&Edit| edit.said.is_some_and(|[one, other]| one != other);
         for edit in EDITS.iter().filter(|edit| n == 0 || is_long() || differs(edit)) {
             runs_on(&fleet, edit.name);
-            let evaluated = evaluated(&fleet);
+            let (evaluated, earlier) = (evaluated(&fleet), logged(&fleet).len());
             (edit.make)(&goals);
             match edit.said {
-                Some(said) => is_told(&fleet, edit.name, said[n]),
+                Some(said) => is_told(&fleet, edit.name, said[n], earlier),
                 None => until("two evaluations", secs(30), || later(&fleet, evaluated + 4_000)),
             }
             runs_on(&fleet, edit.name);
@@ -138,8 +138,15 @@ fn whatever_becomes_of_a_file_its_last_good_version_runs_on_and_people_are_told(
     }
 }
 
-/// Within 30 seconds, in status, log and metric.
-fn is_told(fleet: &Fleet, name: &str, all: &[&str]) {
+/// What the controller has said of files, a line each.
+fn logged(fleet: &Fleet) -> Vec<String> {
+    let said = fleet.said().replace("\\\"", "\"");
+    said.lines().filter(|line| line.contains("kind=\"goal.file\"")).map(str::to_owned).collect()
+}
+
+/// Within 30 seconds, in status, log and metric. The `earlier` lines of the log do not count: two edits have the same error,
+/// and only a new line shows that the controller has seen this one, for status reads the files itself.
+fn is_told(fleet: &Fleet, name: &str, all: &[&str], earlier: usize) {
     let has = |text: &str| {
         let text = text.split_whitespace().collect::<Vec<_>>().join(" ");
         let lacks = all.iter().find(|what| !text.contains(what.trim()));
@@ -151,7 +158,7 @@ fn is_told(fleet: &Fleet, name: &str, all: &[&str]) {
         let probe = goals.iter().find(|goal| goal["name"] == "probe").expect("the goal");
         has(probe["file_error"].as_str().unwrap_or_default())?;
         has(&String::from_utf8_lossy(&fleet.run(&["status"]).stdout))?;
-        has(&fleet.said().replace("\\\"", "\""))?;
+        has(&logged(fleet)[earlier..].join("\n"))?;
         let metrics = metrics(fleet);
         let line = "trued_goal_file_error{goal=\"probe\"} 1";
         if metrics.contains(line) { Ok(()) } else { Err(format!("{name}: no {line} in {metrics}")) }
