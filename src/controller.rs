@@ -3,13 +3,14 @@
 //! Each loop goes at its own pace and reads its facts afresh from SQL; none is triggered by
 //! another's facts (a nudge says "look again", never "X changed"). Several controllers may
 //! run at once: what only one of them may do is a lease in SQL. A controller decides by pure
-//! functions (`finding::admit`, `brakes`, `detector`, `verdict`, `schedule`) and keeps nothing
+//! functions (`finding::admit`, `brakes`, `detector`, `verdict`, `goal::schedule`) and keeps nothing
 //! that a restart would lose, but for what it has heard of agents since it started.
 
 use crate::clock;
 use crate::database::Database;
 use crate::fleet::Agents;
 use crate::goal::library::Library;
+use crate::goal::schedule;
 use crate::goal::session::Source;
 use crate::goal::setting::Setting;
 use crate::model::Millis;
@@ -34,6 +35,7 @@ mod drains;
 mod edits;
 mod evaluate;
 mod evaluation;
+mod flood;
 mod goals;
 mod heads;
 mod inventory;
@@ -47,7 +49,6 @@ pub mod pressure;
 mod prune;
 mod right;
 mod room;
-pub mod schedule;
 mod starts;
 mod suspects;
 mod undoing;

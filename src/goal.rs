@@ -14,6 +14,7 @@ pub mod functions;
 pub mod header;
 pub mod library;
 pub mod lint;
+pub mod schedule;
 pub mod session;
 pub mod setting;
 pub mod shipped;

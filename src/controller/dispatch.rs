@@ -15,7 +15,7 @@ use super::paused::Paused;
 use super::right::Right;
 use super::room::Room;
 use super::starts::Starts;
-use super::{Shared, millis, pressure, undoing};
+use super::{Shared, flood, millis, pressure, undoing};
 use crate::database::{self, Database, attempts, fileservers, findings, repositories};
 use crate::finding::{Admission, Facts, admit};
 use crate::model::Millis;
@@ -163,7 +163,8 @@ async fn decide(
     // As many attempts in the whole fleet as the database's pace allows.
     let fleet_in_flight = pressure::share(limits.fleet_in_flight(), shared.pace());
     let full = running.len() >= fleet_in_flight as usize;
-    let found = kept.heads.look(db, kept.room.findings(), full, shared.chance.next()).await?;
+    let aside = if flood::any(db).await? { written.yielding() } else { Vec::new() };
+    let found = kept.heads.look(db, kept.room.findings(), full, &aside, shared.chance.next()).await?;
     let found = kept.paused.hold(db, found).await?;
     if found.is_empty() {
         return Ok(Round::default());

@@ -11,10 +11,10 @@ use super::goals::{Board, How, Running, Seen, Version};
 use super::metrics::add;
 use super::pressure;
 use super::right::Right;
-use super::schedule::{self, Due};
 use super::suspects::Suspects;
 use crate::database;
 use crate::goal::Goal;
+use crate::goal::schedule::{Due, Timetable};
 use crate::model::Millis;
 use crate::model::goal::{GoalState, GoalStatus};
 use crate::shutdown::look_again;
@@ -221,7 +221,7 @@ impl Evaluator {
             return true;
         }
         let period = if wanted { Duration::ZERO } else { duration(due.period) };
-        let occasion = Occasion { goal, period, before: latest.or(last).map(|last| last.state) };
+        let occasion = Occasion { goal, period, before: latest.or(last) };
         let began = Instant::now();
         // On the heap: it is large, and moved.
         let work = self.work(version, occasion).boxed();
@@ -261,19 +261,17 @@ impl Evaluator {
         }
     }
 
-    fn schedule<'a>(&'a self, goal: &'a Goal) -> Option<&'a cron::Schedule> {
-        goal.schedule.as_ref().or(self.shared.settings.schedule.as_ref())
+    fn timetable<'a>(&'a self, goal: &'a Goal) -> Option<Timetable<'a>> {
+        Timetable::of(goal, self.shared.settings.schedule.as_ref(), &self.shared.repairs.now().yielding())
     }
 
     fn due(&self, goal: &Goal, now: Millis) -> Due {
-        const HOUR: Millis = 3_600_000;
-        let hourly = Due { at: now + HOUR, period: HOUR };
-        self.schedule(goal).map_or(hourly, |schedule| schedule::next(schedule, &goal.name, now))
+        self.timetable(goal).map_or(Due::hourly(now), |times| times.next(now))
     }
 
     fn count_skipped(&self, goal: &Goal, began: Millis) {
-        let Some(schedule) = self.schedule(goal) else { return };
-        let skipped = schedule::missed(schedule, &goal.name, began, self.shared.now());
+        let Some(times) = self.timetable(goal) else { return };
+        let skipped = times.missed(began, self.shared.now());
         if skipped > 0 {
             add(&self.shared.metrics.evaluations_skipped, skipped);
             tracing::warn!(goal.name, skipped, "a goal was due again before its turn ended");

@@ -2,6 +2,7 @@
 //! merge is finished only when the last row has come. What does not finish changes nothing
 //! but the goal's own state, which becomes unknown.
 
+use super::flood::Flood;
 use super::metrics::add;
 use super::suspects::Suspects;
 use super::{Shared, audit, millis};
@@ -14,7 +15,7 @@ use crate::model::Millis;
 use crate::model::amount::counted;
 use crate::model::attempt::Step;
 use crate::model::finding::Exception;
-use crate::model::goal::{GoalState, Mode};
+use crate::model::goal::{GoalState, GoalStatus, Mode};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -64,8 +65,14 @@ pub(super) struct Occasion<'a> {
     pub(super) goal: &'a Goal,
     /// Time to the next one; 0: somebody asked.
     pub(super) period: Duration,
-    /// What its state was, for people.
-    pub(super) before: Option<GoalState>,
+    /// What SQL remembered of it.
+    pub(super) before: Option<GoalStatus>,
+}
+
+impl Occasion<'_> {
+    fn was(&self, state: GoalState) -> bool {
+        self.before.as_ref().is_some_and(|before| before.state == state)
+    }
 }
 
 /// Evaluates, merges, and says what changed.
@@ -82,7 +89,10 @@ pub(super) async fn evaluate(shared: &Shared, suspects: &Suspects, occasion: Occ
                 return Ended::Away;
             }
         };
-        match attempt(shared, suspects, &occasion, began_at, began).await {
+        let mut flood = Flood::watch(shared, goal, occasion.before.as_ref());
+        let merged = attempt(shared, suspects, &occasion, &mut flood, began_at, began).await;
+        flood.end().await;
+        match merged {
             Ok(merged) => {
                 succeeded(shared, &occasion, merged, began.elapsed());
                 if goal.suspects && merged.opened > 0 {
@@ -108,6 +118,7 @@ async fn attempt(
     shared: &Shared,
     suspects: &Suspects,
     occasion: &Occasion<'_>,
+    flood: &mut Flood,
     began_at: Millis,
     began: Instant,
 ) -> Result<Merged, Failure> {
@@ -115,7 +126,7 @@ async fn attempt(
     let read = if goal.suspects { suspects.refresh(occasion.period).await? } else { began };
     let lag_ms = millis(began.saturating_duration_since(read));
     let (rows, batches) = mpsc::channel(BATCHES);
-    let collect = collect(shared, merge_into(shared, goal, began_at, lag_ms), batches);
+    let collect = collect(shared, merge_into(shared, goal, began_at, lag_ms), batches, flood);
     let limit = Duration::from_millis(u64::try_from(goal.timeout).unwrap_or(0)) + GUARD;
     // On the heap: sessions with TLS make these futures large.
     let both = Box::pin(async { tokio::join!(shared.source.evaluate_all(goal, rows), collect) });
@@ -166,9 +177,11 @@ async fn collect(
     shared: &Shared,
     into: MergeInto,
     mut batches: mpsc::Receiver<Vec<Exception>>,
+    flood: &mut Flood,
 ) -> Result<Merge, String> {
     let mut merge = Merge::begin(&shared.database, into).await.map_err(|error| sentence(&error))?;
     while let Some(rows) = batches.recv().await {
+        flood.count(rows.len()).await;
         merge.add(&rows).await.map_err(|error| sentence(&error))?;
     }
     Ok(merge)
@@ -218,7 +231,7 @@ fn succeeded(shared: &Shared, occasion: &Occasion<'_>, merged: Merged, took: Dur
         shared.nudge.dispatch();
     }
     let now = if merged.returned == 0 { GoalState::Met } else { GoalState::Unmet };
-    if occasion.before == Some(now) && merged.opened == 0 {
+    if occasion.was(now) && merged.opened == 0 {
         return;
     }
     let bound = if merged.at_least { "at least " } else { "" };
@@ -251,7 +264,7 @@ async fn failed(
         tracing::warn!(error = &error as &dyn std::error::Error, "a failed evaluation could not be written");
         return false;
     }
-    if occasion.before != Some(GoalState::Unknown) {
+    if !occasion.was(GoalState::Unknown) {
         tracing::warn!(
             target: "trued::event",
             kind = "goal.state", goal = name, state = %GoalState::Unknown, error,

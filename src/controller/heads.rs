@@ -32,15 +32,17 @@ pub(super) struct Heads {
 
 impl Heads {
     /// The findings of one round, about `room` of them. `full`: as many attempts are live as may be, so that only last
-    /// copies are looked at.
+    /// copies are looked at. `aside`: repairs that are not looked at.
     pub(super) async fn look(
         &mut self,
         db: &Database,
         room: usize,
         full: bool,
+        aside: &[&str],
         chance: u64,
     ) -> database::Result<Vec<Finding>> {
         let mut lanes = findings::ready_lanes(db).await?;
+        lanes.retain(|(_, repair)| !aside.contains(&repair.as_str()));
         if full {
             lanes.retain(|(lane, _)| *lane == Lane::Last);
         }
@@ -226,7 +228,7 @@ mod tests {
         let hidden = Subject::Repository(RepositoryId(900));
         let mut found = 0;
         for _ in 0..40 {
-            let ready = heads.look(db, MOST, true, 1).await.unwrap();
+            let ready = heads.look(db, MOST, true, &[], 1).await.unwrap();
             let ids: BTreeSet<FindingId> = ready.iter().map(|one| one.id).collect();
             assert_eq!(ids.len(), ready.len(), "each once");
             found += i32::from(ready.iter().any(|one| one.subject == hidden));

@@ -16,7 +16,7 @@ mod paused;
 mod undone;
 mod verbs;
 
-pub use merge::{BrakeAt, Merge, MergeInto, Merged};
+pub use merge::{BrakeAt, FLOOD, Merge, MergeInto, Merged};
 pub use paused::{hold_goal, release_but};
 pub use undone::{hold_undone, moves};
 pub(in crate::database) use verbs::finish;

@@ -2,7 +2,7 @@
 //!
 //! A lease is a row and not a session's lock: it outlives a connection, and nobody's
 //! dropped connection takes it away.
-use super::{Database, Doing, Result, on_writer};
+use super::{Database, Doing, Result, on, on_writer};
 use crate::model::Millis;
 
 /// A lease that ends so much later than a new one was given before the clock went back. Whoever holds it may be dead, and then
@@ -25,6 +25,21 @@ pub async fn acquire(db: &Database, name: &str, holder: &str, ttl: Millis) -> Re
     .execute(p).await.map(|done| done.rows_affected()))
     .doing("taking a lease")?;
     Ok(taken == 1)
+}
+
+/// Whether somebody holds a lease whose name begins so. They are given for `ttl`: one that ends later than that is from
+/// before the clock went back, and does not count.
+///
+/// # Errors
+/// When the engine fails.
+pub async fn any(db: &Database, prefix: &str, ttl: Millis) -> Result<bool> {
+    on!(db, p => sqlx::query_scalar(
+        "/* leases::any */ SELECT EXISTS (SELECT 1 FROM leases l, clock c \
+          WHERE l.name LIKE CAST($1 AS TEXT) || '%' AND l.until BETWEEN c.now AND c.now + CAST($2 AS BIGINT))",
+    )
+    .bind(prefix).bind(ttl)
+    .fetch_one(p).await)
+    .doing("looking for a lease")
 }
 
 /// Gives it back, if it is `holder`'s.

@@ -8,6 +8,7 @@ use crate::database::pauses::Pause;
 use crate::database::report::{About, BacklogRow, keyed, story};
 use crate::database::{self, goals, pauses};
 use crate::goal::library::Entry;
+use crate::goal::schedule::Timetable;
 use crate::model::Millis;
 use crate::model::finding::Subject;
 use crate::model::fleet::{Fileserver, Repository};
@@ -71,11 +72,7 @@ pub async fn show(State(api): State<Api>, Query(asked): Query<Asked>) -> Answer<
     let said = states.into_iter().map(|status| {
         let is_older = is_older(&status, came);
         let said = says(status, &open, more, &entries, &pauses);
-        if is_older && said.findings.is_empty() {
-            unasked(said, &entries, api.sampler.usual.as_ref(), now)
-        } else {
-            said
-        }
+        if is_older && said.findings.is_empty() { unasked(&api, said, &entries, now) } else { said }
     });
     Ok(Json(Why {
         subject: named.to_string(),
@@ -158,18 +155,13 @@ fn is_older(status: &GoalStatus, came: Option<Millis>) -> bool {
 }
 
 /// What such a goal says: nothing yet, and when it is asked, where its schedule is known.
-fn unasked(said: GoalSays, entries: &[Entry], usual: Option<&cron::Schedule>, now: Millis) -> GoalSays {
+fn unasked(api: &Api, said: GoalSays, entries: &[Entry], now: Millis) -> GoalSays {
     let entry = entries.iter().find(|entry| entry.name == said.goal);
     let runs = entry.and_then(|entry| entry.running.as_deref());
-    let schedule = runs.and_then(|goal| goal.schedule.as_ref().or(usual));
-    let due_at = schedule.and_then(|schedule| next(schedule, now));
+    let (usual, repairs) = (api.sampler.usual.as_ref(), api.limited.repairs.now());
+    let times = runs.and_then(|goal| Timetable::of(goal, usual, &repairs.yielding()));
+    let due_at = times.and_then(|times| times.after(now).next());
     GoalSays { unasked: true, due_at, unsure: None, ..said }
-}
-
-/// The next time of a schedule. Controllers evaluate each goal some seconds after it, so that not all begin at once.
-fn next(schedule: &cron::Schedule, now: Millis) -> Option<Millis> {
-    let now = chrono::DateTime::from_timestamp_millis(now)?;
-    schedule.after(&now).next().map(|at| at.timestamp_millis())
 }
 
 /// Why a goal of which nothing is listed here may not hold here all the same: of what it returned not all is kept, or of
@@ -272,7 +264,5 @@ mod tests {
         let met = GoalStatus { state: GoalState::Met, finished_at: Some(20), ..GoalStatus::new("a") };
         assert!(is_older(&met, Some(21)) && !is_older(&met, Some(20)) && !is_older(&met, None));
         assert!(!is_older(&GoalStatus { state: GoalState::Unknown, ..met }, Some(21)), "it is unknown");
-        let nightly = crate::model::cron::read("0 0 3 * * *").unwrap();
-        assert_eq!(next(&nightly, 3_600_000), Some(3 * 3_600_000));
     }
 }

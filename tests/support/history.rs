@@ -4,7 +4,7 @@ use sqlx::FromRow;
 use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
 use std::str::FromStr as _;
-use trued::controller::schedule;
+use trued::goal::schedule::Timetable;
 
 /// One ended attempt.
 #[derive(Debug, Clone, FromRow)]
@@ -68,8 +68,8 @@ pub fn assert_evaluated_once_a_schedule(url: &str, schedule: &str) {
     let mut seen = std::collections::HashSet::new();
     let rows: Vec<_> = rows.into_iter().filter(|(goal, _)| !seen.insert(goal.clone())).collect();
     let for_one_time = |goal: &str, one: i64, next: i64| {
-        let is_close = next - one < schedule::next(&schedule, goal, one).period / 2;
-        is_close && schedule::missed(&schedule, goal, one, next) == 0
+        let times = Timetable { schedule: &schedule, goal, between: false };
+        next - one < times.next(one).period / 2 && times.missed(one, next) == 0
     };
     let twice: Vec<_> = rows
         .windows(2)

@@ -3,7 +3,7 @@
 use super::{MISSING_COPIES, NONE, Stage, quick, stage, state};
 use crate::controller::Settings;
 use crate::database::scratch::Scratch;
-use crate::database::{attempts, brakes, fileservers, goals, limits, report};
+use crate::database::{attempts, brakes, fileservers, goals, leases, limits, report};
 use crate::model::brake::{BLIND, Brake};
 use crate::model::fleet::Health;
 use crate::model::goal::GoalState;
@@ -65,6 +65,17 @@ const EXCESS: &str = "\
 -- brake: none
 
 SELECT r.repository_id, r.fileserver_id FROM replicas r WHERE r.fileserver_id = 4
+";
+
+const UPKEEP: &str = "\
+-- goal: copies-verified
+-- summary: The copies of one repository were looked at.
+-- subject: replica
+-- repair: verify
+-- schedule: * * * * * *
+-- brake: none
+
+SELECT r.repository_id, r.fileserver_id FROM replicas r WHERE r.repository_id = 1
 ";
 
 /// What was done to the first repository just now: a copy was made, taken away, and made again.
@@ -197,6 +208,51 @@ async fn a_repair_at_its_limit_hides_no_other_of_its_lane(scratch) {
         })
         .await;
     assert!(stage.number(waits).await > 200, "the flood waits on");
+    stop.cancel();
+}
+
+async fn upkeep_alone_starts_nothing_while_another_controller_takes_in_a_flood(scratch) {
+    let mut stage = stage(scratch, 4).await;
+    stage.repository("a/b", 3, 3).await;
+    stage.goal("copies-verified", UPKEEP);
+    stage.goal("copies-suffice", MISSING_COPIES);
+    let live = async |stage: &Stage, repair: &str| {
+        // For as long as this machine needs.
+        leases::acquire(stage.db(), "flood:another-goal", "another", 59_000).await.unwrap();
+        attempts::live(stage.db()).await.unwrap().iter().any(|attempt| attempt.repair == repair)
+    };
+    assert!(!live(&stage, "verify").await);
+    let stop = stage.run(quick()).await;
+    let ready = "SELECT count(*) FROM findings WHERE repair = 'verify'";
+    stage.until("upkeep waits", async |stage| !live(stage, "verify").await && stage.number(ready).await == 3).await;
+    stage.repository("c/d", 3, 2).await;
+    stage.until("a new copy", async |stage| live(stage, "re-replicate").await).await;
+    let rounds = stage.rounds();
+    stage.until("no upkeep", async |stage| !live(stage, "verify").await && stage.rounds() > rounds + 20).await;
+    leases::release(stage.db(), "flood:another-goal", "another").await.unwrap();
+    let verifying = "SELECT count(*) FROM attempts WHERE repair = 'verify'";
+    stage.until("upkeep goes on", async |stage| stage.number(verifying).await > 0).await;
+    stop.cancel();
+}
+
+async fn a_flood_has_a_lease_while_it_is_written_and_a_backlog_that_stays_has_none(scratch) {
+    let mut stage = stage(scratch, 1).await;
+    stage.write("CREATE TABLE given_back (name TEXT)").await;
+    stage.write(stage.db().engine().text(
+        "CREATE TRIGGER noted AFTER DELETE ON leases BEGIN INSERT INTO given_back VALUES (old.name); END",
+        "CREATE RULE noted AS ON DELETE TO leases DO ALSO INSERT INTO given_back VALUES (old.name)",
+    )).await;
+    let once = FLOOD.replace("* * * * * *", "0 0 0 29 2 *").replace("brake: none", "brake: 1\n-- max-rows: 100\n-- timeout: 80s");
+    stage.goal("copies-abound", &once.replace("i < 1000", "i < 50100"));
+    let stop = stage.run(quick()).await;
+    let floods = "SELECT count(*) FROM given_back WHERE name = 'flood:copies-abound'";
+    let turns = "SELECT count(*) FROM given_back WHERE name = 'goal:copies-abound'";
+    stage.until("evaluated", async |stage| stage.number(turns).await == 1).await;
+    assert_eq!(stage.number(floods).await, 1);
+    stage.nudge.evaluate(None);
+    stage.until("evaluated again", async |stage| stage.number(turns).await == 2).await;
+    assert_eq!(stage.number("SELECT count(*) FROM evaluations WHERE error IS NULL").await, 2);
+    assert_eq!(stage.number(floods).await, 1);
     stop.cancel();
 }
 

@@ -17,6 +17,8 @@ mod incoming;
 mod opening;
 mod set;
 
+pub use opening::FLOOD;
+
 /// What the merge needs to know of a goal.
 #[derive(Debug, Clone, PartialEq)]
 pub struct MergeInto {

@@ -379,6 +379,16 @@ on_each_engine! {
         assert!(leases::acquire(db, "goal:b", "two", 0).await.expect("asked"), "it had run out");
     }
 
+    async fn leases_are_found_by_the_beginning_of_their_names_while_they_last(db) {
+        let any = async || leases::any(db, "flood:", MINUTE).await.expect("asked");
+        for (name, ttl) in [("goal:a", MINUTE), ("flood:over", -1), ("flood:from-another-time", 60 * MINUTE)] {
+            assert!(leases::acquire(db, name, "c", ttl).await.expect("asked"));
+            assert!(!any().await, "{name}");
+        }
+        assert!(leases::acquire(db, "flood:a", "c", MINUTE - 1_000).await.expect("asked"));
+        assert!(any().await);
+    }
+
     async fn a_lease_from_before_the_clock_went_back_keeps_nobody_away(db) {
         // What is an hour away now was a minute away then.
         assert!(leases::acquire(db, "dispatch", "dead", 60 * MINUTE).await.expect("asked"));

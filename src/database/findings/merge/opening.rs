@@ -14,7 +14,7 @@ use sqlx::types::Json;
 /// No moment makes such a finding ready, evaluations do: the end of the year 9999.
 const NOT_BY_TIME: Millis = 253_402_300_799_000;
 /// More new findings than this are a flood: to write them takes about a second.
-const FLOOD: i64 = 50_000;
+pub const FLOOD: i64 = 50_000;
 /// So many of a flood open first. Their repairs take the processors from the one statement that writes the others: on two
 /// cores it took 40 s beside 5,000 of them, and 8 s alone. Limits on starts count by the minute, so the others catch up.
 const FIRST: i64 = 100;
