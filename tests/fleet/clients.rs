@@ -61,10 +61,13 @@ impl Common {
         }
     }
 
-    /// Says at once what must not be, and keeps it.
+    /// Says at once what must not be, and keeps it; what each look finds again counts once.
     pub fn tell(&self, what: String) {
-        eprintln!("WRONG: {what}");
-        self.wrong.lock().expect("no panic while held").push(what);
+        let mut wrong = self.wrong.lock().expect("no panic while held");
+        if !wrong.contains(&what) {
+            eprintln!("WRONG: {what}");
+            wrong.push(what);
+        }
     }
 
     fn url(&self, router: usize, repository: usize) -> String {
