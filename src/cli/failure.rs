@@ -79,6 +79,7 @@ pub fn exit_of(error: &anyhow::Error) -> Exit {
         }
         match cause.downcast_ref::<DatabaseError>() {
             Some(DatabaseError::Version(_)) => return Exit::Usage,
+            Some(error) if error.is_cut_off() => return Exit::Unreachable,
             Some(DatabaseError::Sql { source, .. }) if is_away(source) => return Exit::Unreachable,
             Some(DatabaseError::Sql { source, .. }) if is_no_database(source) => return Exit::Usage,
             _ => {}

@@ -312,6 +312,9 @@ pub(super) fn is_no_entry(error: &sqlx::Error) -> bool {
 pub(super) fn is_cut_off(error: &sqlx::Error) -> bool {
     match error {
         sqlx::Error::Io(error) => error.kind() != ErrorKind::NotConnected,
+        // A server that hangs up on a new connection's first word, as one does that is shutting down: sqlx takes the end
+        // of the stream for an answer of 0x00. One that cannot start a process for it answers with an error there.
+        sqlx::Error::Protocol(said) => said.contains("response from SSLRequest"),
         // An administrator ended the session, or the server went down.
         sqlx::Error::Database(error) => matches!(error.code().as_deref(), Some("57P01" | "57P02")),
         _ => false,

@@ -8,6 +8,8 @@ use serde_json::Value;
 use shapes::Shapes;
 use std::collections::BTreeSet;
 use std::fs::File;
+use std::io::{Read as _, Write as _};
+use std::net::TcpListener;
 use std::process::{Command, Output};
 
 mod shapes;
@@ -239,6 +241,25 @@ fn what_cannot_be_said_on_standard_error_ends_nothing_midway() {
     let asked = ["status", "--url", "http://127.0.0.1:1"];
     let status = trued().args(asked).stderr(full()).status().expect("runs");
     assert_eq!(status.code(), Some(5));
+}
+
+// A service manager tells by the code whether another start is of use.
+#[test]
+fn a_database_that_hangs_up_at_any_point_of_its_greeting_is_unreachable() {
+    // Nothing; that it cannot start a process; no TLS and then nothing; no TLS and half a message.
+    for last_words in [&b""[..], b"Ecould not fork new process for connection\n", b"N", b"NR\0\0"] {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
+        let url = format!("postgres://trued@{}/trued", listener.local_addr().expect("an address"));
+        let server = std::thread::spawn(move || {
+            let (mut connection, _) = listener.accept().expect("it is asked");
+            // With the request unread, hanging up would be a reset: another error.
+            connection.read_exact(&mut [0; 8]).expect("whether it speaks TLS");
+            connection.write_all(last_words).expect("written");
+        });
+        let output = trued().args(["migrate", "--check", "--database-url", &url]).output().expect("runs");
+        assert_eq!(output.status.code(), Some(5), "after {last_words:?}: {}", said(&output));
+        server.join().expect("the server");
+    }
 }
 
 #[test]
