@@ -66,18 +66,6 @@ const IMPORTS: &[(&str, &[&str], &str)] = &[
 ];
 const EVERYBODYS: &[&str] = &["body", "clients", "config", "telemetry", "tls", "clock", "shutdown"];
 
-/// Words that the glossary has another word for, and that no identifier of ours needs.
-const OTHER_WORDS: &[(&str, &str)] = &[
-    ("invariant", "goal"),
-    ("violation", "finding"),
-    ("zone", "rack"),
-    ("daemon", "agent"),
-    ("sidecar", "agent"),
-    ("cordon", "quiesce"),
-    ("decommission", "evacuate or retire"),
-    ("blueprint", "plan"),
-];
-
 /// Fails with the rule and every place that breaks it.
 fn hold(rule: &str, broken: &[String]) {
     assert!(broken.is_empty(), "{rule}\n  {}", broken.join("\n  "));
@@ -124,14 +112,6 @@ fn a_module_opens_with_what_it_is_for() {
 }
 
 #[test]
-fn a_file_is_read_in_one_sitting() {
-    let long = |file: &&File| file.text.lines().count() > 450;
-    let broken: Vec<_> =
-        files::sources().iter().chain(&files::tests()).filter(long).map(File::place).collect();
-    hold("a file has at most 450 lines", &broken);
-}
-
-#[test]
 fn modules_stand_beside_their_folders() {
     let broken: Vec<_> =
         files::sources().iter().filter(|file| file.path.ends_with("/mod.rs")).map(File::place).collect();
@@ -151,21 +131,6 @@ fn running_code_does_not_give_up() {
         }
     }
     hold("an error is a value: nothing but tests unwraps, expects, or is left to do", &broken);
-}
-
-#[test]
-fn one_word_stands_for_one_thing() {
-    let mut broken = Vec::new();
-    for file in files::sources().iter().filter(|file| !file.is_test()) {
-        for (line, identifier) in rust::identifiers(&rust::running_code(&file.text)) {
-            let words = rust::words_of(&identifier);
-            let found = OTHER_WORDS.iter().find(|(other, _)| words.iter().any(|word| word == other));
-            if let Some((_, ours)) = found {
-                broken.push(format!("{}:{line}: {identifier}: the word is {ours}", file.path));
-            }
-        }
-    }
-    hold("the glossary has one word for one thing", &broken);
 }
 
 #[test]

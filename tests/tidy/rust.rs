@@ -178,34 +178,10 @@ fn in_tests(text: &str, at: usize) -> bool {
     text.find("#[cfg(test)]\nmod tests {").is_some_and(|begin| at > begin)
 }
 
-/// Identifiers with their lines.
-pub fn identifiers(code: &str) -> Vec<(usize, String)> {
-    let mut found = Vec::new();
-    for (number, line) in (1..).zip(code.lines()) {
-        let words = line.split(|one: char| !one.is_alphanumeric() && one != '_');
-        found.extend(words.filter(|word| is_identifier(word)).map(|word| (number, word.to_owned())));
-    }
-    found
-}
-
 /// Whether a text could name something.
 pub fn is_identifier(text: &str) -> bool {
     let begins = text.starts_with(|one: char| one.is_ascii_alphabetic() || one == '_');
     begins && text.chars().all(|one| one.is_ascii_alphanumeric() || one == '_')
-}
-
-/// The words of a name, in lower case: `RepairAtLimit`, `repair_at_limit`.
-pub fn words_of(identifier: &str) -> Vec<String> {
-    let mut words = vec![String::new()];
-    for one in identifier.chars() {
-        if one == '_' || one.is_ascii_uppercase() {
-            words.push(String::new());
-        }
-        if let Some(word) = words.last_mut().filter(|_| one != '_') {
-            word.push(one.to_ascii_lowercase());
-        }
-    }
-    words
 }
 
 /// First texts that a function is called with, with their lines: names of metrics, paths of routes.
