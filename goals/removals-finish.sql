@@ -7,7 +7,7 @@
 -- brake:      none
 -- param:      retention = 7d
 --
--- `trued repo remove` marks the replicas and touches no disk; until the retention is over
+-- `trued repo remove` marks the replicas and deletes no data; until the retention is over
 -- `trued repo undelete` brings them back. The last copy to go leaves a tombstone.
 --
 -- The CROSS JOIN makes SQLite begin with the few repositories that were removed.

@@ -17,6 +17,8 @@
 -- one evaluation's findings. Fileservers take turns as in replicas-verified: a slow one, whose
 -- copies wait longest, keeps no other from being scrubbed. Copies that were made at one moment
 -- are spread over the hour after it.
+--
+-- `trued repo scrub` sets scrubbed_at to 0, which sorts those replicas first.
 WITH RECURSIVE turns (fileserver_id, turn, since, until) AS (
   SELECT id, 0, CAST(-1 AS BIGINT), CAST(-1 AS BIGINT) FROM fileservers WHERE health = 'online'
   UNION ALL
@@ -33,7 +35,8 @@ WITH RECURSIVE turns (fileserver_id, turn, since, until) AS (
   SELECT * FROM turns WHERE sign(turn) = 1 AND turn BETWEEN 1 AND :most
    LIMIT (SELECT 2 * count(*) FROM fileservers WHERE health = 'online')
 )
-SELECT r.repository_id, r.fileserver_id, 20 AS priority, 'not scrubbed lately' AS reason, r.bytes, r.scrubbed_at
+SELECT r.repository_id, r.fileserver_id, CASE r.scrubbed_at WHEN 0 THEN 100 ELSE 20 END AS priority,
+       CASE r.scrubbed_at WHEN 0 THEN 'scrub requested' ELSE 'not scrubbed lately' END AS reason, r.bytes, r.scrubbed_at
   FROM taken t CROSS JOIN replicas r
  WHERE r.fileserver_id = t.fileserver_id AND r.in_sync AND r.state IN ('live', 'leaving')
    AND COALESCE(r.scrubbed_at, r.state_since + r.repository_id % 3600000) > t.since

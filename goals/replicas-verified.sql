@@ -57,7 +57,8 @@ SELECT w.repository_id, w.fileserver_id, 50 AS priority,
  WHERE NOT EXISTS (SELECT 1 FROM inventory i WHERE i.repository_id = w.repository_id
                       AND i.fileserver_id = w.fileserver_id AND i.found <> 'untracked')
 UNION ALL
-SELECT r.repository_id, r.fileserver_id, 600 AS priority, i.found || ' on its disk' AS reason, r.verified_at
+SELECT r.repository_id, r.fileserver_id, CASE i.found WHEN 'missing' THEN 650 ELSE 600 END AS priority,
+       i.found || ' on its disk' AS reason, r.verified_at
   FROM inventory i CROSS JOIN replicas r JOIN fileservers f ON f.id = r.fileserver_id
  WHERE r.repository_id = i.repository_id AND r.fileserver_id = i.fileserver_id
    AND i.found IN ('missing', 'changed') AND r.in_sync AND r.state IN ('live', 'leaving') AND f.health = 'online';

@@ -79,6 +79,8 @@ pub struct Options {
     pub capacity: Option<i64>,
     /// Bytes per second that all copies share, in and out. Default 0: no bound.
     pub bytes_per_second: i64,
+    /// Bytes per second for verifying the packs of replicas that serve clients; 0 disables it. Default: 8 MiB.
+    pub pack_verify_rate: i64,
     /// How often every repository is looked at. Default: [`SweepSettings::default`].
     pub sweep: SweepSettings,
     /// Copies, imports and verifications at a time; more wait ten seconds and are then refused as busy.
@@ -105,6 +107,7 @@ impl Options {
             listen,
             capacity: None,
             bytes_per_second: 0,
+            pack_verify_rate: 8 << 20,
             sweep: SweepSettings::default(),
             copies: 32,
             checks: 16,
@@ -224,11 +227,16 @@ pub async fn run(
         tasks: tasks.clone(),
         copies: Arc::new(Semaphore::new(options.copies)),
         checks: Arc::new(Semaphore::new(options.checks)),
+        peer_reads: Arc::new(Semaphore::new(options.reads)),
         serving: Arc::new(Semaphore::new(options.reads)),
         pushes: Pushes::new(options.pushes),
     });
     push::mend(&agent).await;
     watch(&agent, root.owner.clone(), options.sweep).await;
+    if options.pack_verify_rate > 0 {
+        let (store, rate) = (Arc::clone(&agent.store), options.pack_verify_rate);
+        tasks.spawn("pack-verifier", move |stop| content::pack_verifier::run(Arc::clone(&store), rate, stop));
+    }
     tracing::info!(fileserver.name = agent.store.fileserver, %address, "the agent serves");
     ready(address);
     server::serve(listener, Arc::clone(&agent), shutdown).await;

@@ -7,9 +7,9 @@ use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::http::Request;
 use hyper::body::Incoming;
+use hyper::server::conn::http1::Builder;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use hyper_util::server::conn::auto::Builder;
+use hyper_util::rt::{TokioIo, TokioTimer};
 use rustix::net::sockopt;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -23,8 +23,7 @@ use tower::Service as _;
 /// A request's head.
 const LARGEST_HEAD: usize = 32 * 1024;
 const HEAD_WITHIN: Duration = Duration::from_secs(10);
-/// What the kernel keeps of an answer. Left to grow, it takes megabytes from an agent and then, for a client on a slow
-/// line, nothing for longer than an agent waits for a reader.
+/// Socket send buffer in bytes. Limits the kernel memory that a slow client holds.
 const SEND_BUFFER: usize = 256 * 1024;
 
 /// What clients may take.
@@ -82,7 +81,7 @@ pub async fn serve(
 }
 
 async fn connection(
-    (stream, from): (TcpStream, SocketAddr),
+    (mut stream, from): (TcpStream, SocketAddr),
     certificate: Option<Arc<Certificate>>,
     gone_after: Duration,
     routes: Router,
@@ -92,20 +91,37 @@ async fn connection(
     let _ = sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER);
     // A client that takes nothing of its answer holds a place among the requests that run.
     let _ = sockopt::set_tcp_user_timeout(&stream, u32::try_from(gone_after.as_millis()).unwrap_or(u32::MAX));
-    let Some(certificate) = certificate else { return requests(stream, from, routes, tasks).await };
-    match certificate.accept(stream).await {
-        Ok(stream) => requests(stream, from, routes, tasks).await,
-        Err(error) => tracing::debug!(%error, "a client did not come to speak TLS"),
+    if let Some(certificate) = certificate {
+        match certificate.accept(stream).await {
+            Ok(mut stream) => {
+                let result = requests(&mut stream, from, routes, tasks).await;
+                prepare_close(stream.get_ref().0, result);
+            }
+            Err(error) => tracing::debug!(%error, "a client did not come to speak TLS"),
+        }
+    } else {
+        let result = requests(&mut stream, from, routes, tasks).await;
+        prepare_close(&stream, result);
     }
 }
 
-async fn requests<S>(stream: S, from: SocketAddr, routes: Router, tasks: Shutdown)
+/// Makes closing the socket reset the connection if a response body failed. An HTTP/1.0 client or proxy would take an
+/// orderly close for the end of a complete response.
+fn prepare_close(stream: &TcpStream, result: hyper::Result<()>) {
+    let Err(error) = result else { return };
+    tracing::debug!(%error, "client connection failed");
+    if error.is_user() {
+        let _ = sockopt::set_socket_linger(stream, Some(Duration::ZERO));
+    }
+}
+
+async fn requests<S>(stream: &mut S, from: SocketAddr, routes: Router, tasks: Shutdown) -> hyper::Result<()>
 where
-    S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    S: AsyncRead + AsyncWrite + Unpin + Send,
 {
     // HTTP/1.1 alone: a client of HTTP/2 could take no byte of its answer for ever, and its connection would look alive.
-    let mut builder = Builder::new(TokioExecutor::new()).http1_only();
-    builder.http1().timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN).max_buf_size(LARGEST_HEAD);
+    let mut builder = Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN).max_buf_size(LARGEST_HEAD);
     let service = service_fn(move |mut request: Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(from));
         routes.clone().call(request)
@@ -113,14 +129,11 @@ where
     let served = builder.serve_connection(TokioIo::new(stream), service);
     let mut served = std::pin::pin!(served);
     let stop = tasks.token();
-    let ended = tokio::select! {
+    tokio::select! {
         ended = served.as_mut() => ended,
         () = stop.cancelled() => {
             served.as_mut().graceful_shutdown();
             served.await
         }
-    };
-    if let Err(error) = ended {
-        tracing::debug!(error, "a connection ended badly");
     }
 }

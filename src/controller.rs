@@ -47,6 +47,8 @@ mod paused;
 mod press;
 pub mod pressure;
 mod prune;
+mod recent_sources;
+pub mod removal_markers;
 mod right;
 mod room;
 mod starts;
@@ -219,6 +221,7 @@ impl Controller {
         keep("prune", |shared, stop| prune::run(shared, stop).boxed());
         keep("audit", |shared, stop| audit::run(shared, stop).boxed());
         keep("drains", |shared, stop| drains::run(shared, stop).boxed());
+        keep("removal-markers", |shared, stop| removal_markers::run(shared, stop).boxed());
         keep("behind", |shared, stop| behind::run(shared, stop).boxed());
         stop.cancelled().await;
         if !tasks.finish(Duration::from_secs(5)).await {

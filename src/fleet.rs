@@ -20,17 +20,17 @@ mod standstill;
 pub use class::Class;
 pub use import::Importer;
 pub use push::PushedObjects;
-pub use read::{Blocks, GitRead};
+pub use read::{Frames, GitRead};
 pub use standstill::stalled;
 
 use crate::clock;
 use crate::model::Millis;
-use crate::model::contents::{ContentsPage, EpochsAnswer};
+use crate::model::contents::{ContentsPage, EpochsAnswer, RemovalMarker};
 use crate::model::grant::{Action, End, Enrolment, Grant};
 use crate::model::id::RepositoryId;
 use crate::model::wire::{
     ChecksumAnswer, ChecksumRequest, CopyAnswer, Identity, InventoryPage, PartsList, Progress, Refusal,
-    RepackAnswer, ReplicateRequest, ResyncRequest, Status, VerifyAnswer,
+    RepackAnswer, ReplicateRequest, ResyncRequest, SalvageRequest, Status, VerifyAnswer,
 };
 use anyhow::Context as _;
 use call::Call;
@@ -276,6 +276,21 @@ impl Agents {
         self.call(to, &self.sign(to, &wish), Method::PUT, &path).json(identity).done(SHORT).await
     }
 
+    /// Stores a removal marker next to a replica.
+    ///
+    /// # Errors
+    /// As [`CallError`].
+    pub async fn put_removal_marker(
+        &self,
+        to: &End,
+        id: RepositoryId,
+        marker: &RemovalMarker,
+    ) -> Result<(), CallError> {
+        let wish = Wish::about(Action::Configure, Some(id));
+        let path = format!("/v1/repositories/{id}/removal");
+        self.call(to, &self.sign(to, &wish), Method::PUT, &path).json(marker).done(SHORT).await
+    }
+
     /// Checks every object of a copy, politely: it may take hours.
     ///
     /// # Errors
@@ -326,6 +341,29 @@ impl Agents {
         let grant = self.sign(to, &copying(source, id, epoch));
         let path = format!("/v1/repositories/{id}/resync");
         self.call(to, &grant, Method::POST, &path).json(ask).watched(watch).await
+    }
+
+    /// Signs a grant that lets `to` read a repository from `source`, for [`SalvageRequest::source_grants`].
+    #[must_use]
+    pub fn source_grant(&self, to: &End, source: &End, id: RepositoryId, epoch: i64) -> String {
+        self.sign(to, &copying(source, id, epoch))
+    }
+
+    /// Rebuilds the replica on `to` from the valid objects of several corrupt replicas.
+    ///
+    /// # Errors
+    /// As [`CallError`]. The agent returns `Damaged` if the replicas together are incomplete.
+    pub async fn salvage(
+        &self,
+        to: &End,
+        epoch: i64,
+        request: &SalvageRequest,
+        watch: &Watch,
+    ) -> Result<CopyAnswer, CallError> {
+        let id = request.identity.repository;
+        let grant = self.sign(to, &Wish { epoch: Some(epoch), ..Wish::about(Action::Repair, Some(id)) });
+        let path = format!("/v1/repositories/{id}/salvage");
+        self.call(to, &grant, Method::POST, &path).json(request).watched(watch).await
     }
 
     /// Makes a first copy of what `source` has.

@@ -17,6 +17,7 @@ pub mod forecast;
 pub mod goal;
 pub mod grant;
 pub mod happening;
+pub mod hidden_refs;
 pub mod hmac;
 pub mod id;
 pub mod operator;

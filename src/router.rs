@@ -8,6 +8,7 @@ pub mod authorize;
 pub mod choose;
 pub mod create;
 pub mod detector;
+pub mod diagnosis;
 pub mod hold;
 pub mod http;
 pub mod names;
@@ -19,6 +20,7 @@ pub mod views;
 use crate::database::Database;
 use crate::fleet::Agents;
 use crate::model::chance::Chance;
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::wire::read::Filter;
 use crate::shutdown::Shutdown;
 use crate::telemetry::metrics::router::RouterMetrics;
@@ -47,7 +49,7 @@ pub struct Settings {
     pub patience: Duration,
     /// Load average, in thousandths, from which a fileserver comes last.
     pub overload: i64,
-    /// A client that neither sends what it began nor takes what it asked for is gone after this long.
+    /// How long a client may pause while uploading a push.
     pub gone_after: Duration,
     /// How long reads go on without SQL.
     pub sql_away: Duration,
@@ -55,6 +57,10 @@ pub struct Settings {
     pub remembered: usize,
     /// Filters that partial clones may ask for.
     pub filters: Vec<Filter>,
+    /// Refs hidden from Git clients.
+    pub hidden_refs: HiddenRefs,
+    /// How long a client may accept no response data before it is disconnected.
+    pub send_timeout: Duration,
     /// Copies of a repository that its first push makes; 0: none is made so.
     pub creates: u32,
     /// Percent of a disk that new copies may fill.
@@ -101,6 +107,7 @@ impl Router {
             chance: Arc::clone(&chance),
         };
         let reads = Arc::new(Reads {
+            suspects: Arc::new(diagnosis::SuspectReplicas::new(agents.clone(), shutdown.clone())),
             settings: Arc::clone(&settings),
             agents,
             views: Arc::clone(&views),

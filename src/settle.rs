@@ -248,6 +248,7 @@ impl Settler<'_> {
             fence: Some(taken.fence()),
             bytes_per_second: 0,
             rebuild: false,
+            incremental: false,
         };
         let (progress, told) = watch::channel(None);
         let watch = Watch { cancel: CancellationToken::new(), quiet: self.bounds.quiet, progress };

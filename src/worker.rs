@@ -21,6 +21,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
+mod barrier;
 mod conclude;
 mod exec;
 mod facts;

@@ -17,7 +17,7 @@ mod pushes {
 
 use pushes::events::successors;
 use pushes::laws::broken;
-use pushes::state::{Rules, State};
+use pushes::state::{CatchUp, Rules, State};
 use std::collections::{HashMap, VecDeque};
 
 /// What a search came to.
@@ -86,7 +86,7 @@ fn with_two_copies_no_acknowledged_push_is_lost_and_no_two_copies_in_sync_differ
 
 #[test]
 fn with_three_copies_no_acknowledged_push_is_lost_and_no_two_copies_in_sync_differ() {
-    holds(&Rules { takeovers: 1, resyncs: 1, ..Rules::of(3, 3) });
+    holds(&Rules { takeovers: 1, resyncs: 1, catch_up: CatchUp::Enabled, ..Rules::of(3, 3) });
 }
 
 #[test]
@@ -118,4 +118,10 @@ fn without_seats_an_acknowledged_push_is_on_fewer_copies_than_must_have_it() {
 #[test]
 fn without_the_comparison_with_the_base_an_acknowledged_push_is_lost() {
     fails(&Rules { base: false, takeovers: 0, resyncs: 0, ..Rules::of(3, 3) });
+}
+
+#[test]
+fn without_the_write_barrier_catch_up_does_not_converge() {
+    let law = fails(&Rules { catch_up: CatchUp::BarrierIgnored, takeovers: 0, ..Rules::of(3, 3) });
+    assert!(law.contains("did not converge"), "{law}");
 }

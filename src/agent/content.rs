@@ -4,6 +4,7 @@
 //! and the caller holds the repository's lock where it is to be changed. Copies are made out of sight and appear
 //! whole; what is overwritten or damaged is set aside, never unlinked.
 
+mod derived;
 mod disk;
 mod foreign;
 mod hygiene;
@@ -16,15 +17,18 @@ mod moves;
 mod objects;
 mod opened;
 mod overwritten;
+pub(super) mod pack_verifier;
 mod packs;
 mod peer;
 mod purge;
 mod push;
 mod quarantine;
 mod references;
+pub(super) mod removal_marker;
 mod repack;
 mod replicate;
 mod resync;
+mod salvage;
 mod scrub;
 mod staging;
 mod verify;
@@ -44,7 +48,7 @@ use crate::model::id::RepositoryId;
 use crate::model::wire::{
     ChecksumAnswer, CopyAnswer, Identity, ImportAnswer, ImportRequest, Manifest, PackAnswer, PurgeAnswer,
     PurgeRequest, QuarantineAnswer, QuarantinePage, QuarantineRequest, Refusal, RefusalCode, RepackAnswer,
-    ReplicateRequest, ResyncRequest, VerifyAnswer,
+    ReplicateRequest, ResyncRequest, SalvageRequest, VerifyAnswer,
 };
 use std::path::PathBuf;
 use tokio::io::AsyncRead;
@@ -104,6 +108,20 @@ pub async fn resync(
 ) -> Result<CopyAnswer, Refusal> {
     same(id, ask.identity.repository)?;
     resync::resync(store, source, ask, work).await
+}
+
+/// Rebuilds the local replica from the valid objects in it and in `sources`, and quarantines the original.
+///
+/// # Errors
+/// `Damaged` if the replicas together lack the authoritative refs or a reachable object; nothing is changed in that
+/// case. `HistoryLost` if the local replica is ahead of the database. Also `DiskFull`, `Cancelled` and `Failed`.
+pub async fn salvage(
+    store: &Store,
+    sources: &[Source],
+    request: &SalvageRequest,
+    work: &Work,
+) -> Result<CopyAnswer, Refusal> {
+    salvage::salvage(store, sources, request, work).await
 }
 
 /// Makes a first copy.

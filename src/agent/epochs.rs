@@ -138,7 +138,10 @@ impl Epochs {
     pub(super) async fn seen(self: &Arc<Self>, id: RepositoryId) -> Result<Seen, Refusal> {
         let place = self.place(id);
         let _journal = place.slot.journal.lock().await;
-        self.read(id).await
+        let seen = self.load(id).await?;
+        seen.ok_or_else(|| {
+            Refusal::new(RefusalCode::Failed, format!("the epoch journal of repository {id} is corrupt"))
+        })
     }
 
     /// Takes the right to write, under a repair epoch or (an import) under none. Work of lower
@@ -264,11 +267,28 @@ impl Epochs {
         share::Passing { lock: self.layout.lock(id), stay }
     }
 
+    /// Reads a repository's epochs. A corrupt journal is reset to the highest epochs of any repository on this fileserver,
+    /// which still rejects stale requests. Workers and routers then raise the database's epochs to match.
     async fn read(&self, id: RepositoryId) -> Result<Seen, Refusal> {
+        if let Some(seen) = self.load(id).await? {
+            return Ok(seen);
+        }
+        let highest = self.highest();
+        let seen = Seen { pushed: highest.push, ..highest };
+        tracing::warn!(
+            repository.id = id.0,
+            "epoch journal is corrupt; resetting it to the fileserver's highest epochs"
+        );
+        self.keep(id, seen).await?;
+        Ok(seen)
+    }
+
+    /// Returns `None` if the journal is corrupt.
+    async fn load(&self, id: RepositoryId) -> Result<Option<Seen>, Refusal> {
         let path = self.layout.journal_of(id);
         blocking(move || match std::fs::read(&path) {
-            Ok(bytes) => Ok(serde_json::from_slice(&bytes)?),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Seen::default()),
+            Ok(bytes) => Ok(serde_json::from_slice(&bytes).ok()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Some(Seen::default())),
             Err(error) => Err(error),
         })
         .await

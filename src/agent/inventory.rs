@@ -163,6 +163,12 @@ impl Inventory {
         }
     }
 
+    /// Like [`Self::flag`], for corruption that the agent verified itself: the hourly limit on deep checks is lifted.
+    pub(super) fn flag_corrupt(&self, id: RepositoryId) {
+        self.lock().failed.forget(id);
+        self.flag(id);
+    }
+
     /// Whether that happened since every object was last found whole: then they are to be checked again, but not more
     /// often than once an hour, whatever its readers ask for.
     pub(super) fn is_doubtful(&self, id: RepositoryId, now: Millis) -> bool {

@@ -99,6 +99,12 @@ impl Layout {
         beside(&self.repositories(), id, "json")
     }
 
+    /// The file that records the latest removal or undelete of a repository.
+    #[must_use]
+    pub fn removal_marker(&self, id: RepositoryId) -> PathBuf {
+        beside(&self.repositories(), id, "removal")
+    }
+
     /// What a repository looked like after the agent's own last write.
     #[must_use]
     pub fn seen(&self, id: RepositoryId) -> PathBuf {

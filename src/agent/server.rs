@@ -77,6 +77,8 @@ pub(super) struct Agent {
     pub(super) checks: Arc<Semaphore>,
     /// Git reads at a time.
     pub(super) serving: Arc<Semaphore>,
+    /// Concurrent fetches by other agents. Separate from `serving`, so that clients cannot delay a repair.
+    pub(super) peer_reads: Arc<Semaphore>,
     /// Pushes that are on their way.
     pub(super) pushes: Arc<Pushes>,
 }
@@ -222,6 +224,7 @@ fn routes(agent: &Arc<Agent>) -> Router {
         .route("/v1/contents", get(contents::contents))
         .route("/v1/repositories/{id}/epochs", get(contents::epochs))
         .route("/v1/repositories/{id}/identity", put(contents::identity))
+        .route("/v1/repositories/{id}/removal", put(contents::removal))
         .route("/v1/inventory", get(questions::inventory))
         .route("/v1/quarantine", get(away::list))
         .route("/v1/repositories/{id}/references", get(objects::references))
@@ -233,6 +236,7 @@ fn routes(agent: &Arc<Agent>) -> Router {
         .route("/v1/repositories/{id}/verify", post(work::verify))
         .route("/v1/repositories/{id}/scrub", post(tidy::scrub))
         .route("/v1/repositories/{id}/repack", post(tidy::repack))
+        .route("/v1/repositories/{id}/salvage", post(work::salvage))
         .route("/v1/repositories/{id}/resync", post(work::resync))
         .route("/v1/repositories/{id}/replicate", post(work::replicate))
         .route("/v1/repositories/{id}/quarantine", post(away::quarantine))
@@ -241,7 +245,7 @@ fn routes(agent: &Arc<Agent>) -> Router {
         .route("/v1/repositories/{id}/import/pack", put(work::import_pack))
         .route("/v1/repositories/{id}/pushes", post(pushes::begin))
         .route("/v1/repositories/{id}/pushes/{ingest}", delete(pushes::forget))
-        .route("/v1/repositories/{id}/pushes/{ingest}/pack", put(pushes::pack))
+        .route("/v1/repositories/{id}/pushes/{ingest}/pack", put(pushes::pack).get(pushes::staged_pack))
         .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(pushes::prepare))
         .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(pushes::finish))
         .route("/v1/repositories/{id}/fence", post(pushes::fence))
@@ -249,6 +253,8 @@ fn routes(agent: &Arc<Agent>) -> Router {
         .route("/v1/repositories/{id}/files/{*path}", get(objects::file))
         .route("/v1/repositories/{id}/git/info/refs", get(objects::advertisement))
         .route("/v1/repositories/{id}/git/git-upload-pack", post(objects::upload_pack))
+        .route("/v1/repositories/{id}/git/git-upload-archive", post(objects::upload_archive))
+        .route("/v1/repositories/{id}/read-failures", post(objects::read_failure))
         .route("/v1/repositories/{id}/pushes/{ingest}/git/info/refs", get(objects::pushed_advertisement))
         .route(
             "/v1/repositories/{id}/pushes/{ingest}/git/git-upload-pack",

@@ -4,6 +4,7 @@ pub use super::bandwidth::Bandwidth;
 use super::inventory::Fingerprint;
 pub use super::space::Reservation;
 
+use super::content::pack_verifier::CheckQueue;
 use super::git::Git;
 use super::holds::Holds;
 use super::inventory::Inventory;
@@ -39,6 +40,8 @@ pub struct Store {
     pub(super) space: Arc<Space>,
     /// Who reads objects now.
     pub(super) holds: Arc<Holds>,
+    /// Replicas that served reads and need their pack checksums verified.
+    pub(super) pack_checks: CheckQueue,
     /// What all copies share.
     pub(super) bandwidth: Arc<Bandwidth>,
     /// What is made of faults in pushed objects, as git reads it; empty: git's own severities.
@@ -78,6 +81,7 @@ impl Store {
             inventory,
             space,
             holds: Arc::default(),
+            pack_checks: CheckQueue::default(),
             bandwidth: Arc::new(Bandwidth::new(0)),
             fsck: String::new(),
         })

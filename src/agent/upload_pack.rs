@@ -1,45 +1,47 @@
-//! Git's smart HTTP for readers and peers: `git upload-pack` with its pipes joined to a request and its answer.
+//! Serves reads: connects `git upload-pack` or `git upload-archive` to an HTTP request and its response.
 //!
-//! Nothing is buffered but a few blocks each way, and the little that git answers before it has all of a
-//! request. A client that is gone, or takes nothing for eight seconds, means that its git is gone. A git that fails
-//! has the copy flagged, to be verified.
+//! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore reports the exit
+//! to the router, which compares replicas. The agent flags a replica itself only if no client chose git's input.
 
-use super::git::{GitError, RunningGit};
+mod output;
+mod read_test;
+mod request;
+
+pub(super) use read_test::ReadTests;
+
+use super::git::{GitCommand, GitOutput, RunningGit};
 use super::holds::Hold;
-use super::inventory::Inventory;
 use super::store::Store;
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
-use crate::model::wire::read::Filter;
+use crate::model::wire::read::{FailureKind, Filter, Frame, GitFailure, ROUTER_CLOSES_AFTER, ReadService};
 use crate::model::wire::{Refusal, RefusalCode};
 use crate::shutdown::Shutdown;
 use axum::body::{Body, Bytes};
-use flate2::write::GzDecoder;
-use futures::future::{BoxFuture, Fuse, FusedFuture as _};
-use futures::{FutureExt as _, StreamExt as _};
+use futures::future::FusedFuture as _;
+use futures::{FutureExt as _, Stream, StreamExt as _, stream};
+use output::OutputScanner;
 use std::ffi::OsString;
-use std::io::Write as _;
-use std::path::PathBuf;
+use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::process::{ChildStdin, ChildStdout};
+use tokio::io::AsyncReadExt as _;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::Instant;
-use tokio_util::sync::CancellationToken;
 
-/// The largest request, inflated: a million wants and haves.
-const LARGEST_REQUEST: u64 = 128 * 1024 * 1024;
-/// A client that neither sends nor takes for this long is gone: no git is left for it after ten seconds.
-const STALLED: Duration = Duration::from_secs(8);
-/// A git that writes nothing for this long is ended: counting objects of a large repository is silent.
-const SILENT: Duration = Duration::from_mins(10);
-/// A git that reads nothing of its request for this long is stuck: between two lines it walks through histories at most.
-const UNREAD: Duration = Duration::from_mins(1);
+/// How long a peer or a hook may accept no data.
+const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long a router may accept no data. Only the router can detect a stalled client: socket buffers hide a slow
+/// client's progress from the agent for minutes. This limit covers a hung router.
+const ROUTER_SEND_TIMEOUT: Duration = Duration::from_hours(1);
+/// How long git may take to exit after closing its output.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
+/// How long git may produce no output. Counting the objects of a large repository can be silent.
+const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
 const BLOCK: usize = 64 * 1024;
-/// What is kept of an answer that begins before the end of its request: that 18,000 objects are known.
-const EARLY: usize = 1024 * 1024;
-/// What is inflated before the sum is looked at.
-const PIECE: usize = 4 * 1024;
+/// Bytes of output buffered while the request is still arriving: about 18,000 acknowledgements.
+const MAX_EARLY_OUTPUT: usize = 1024 * 1024;
 /// A read is long after this.
 const LONG: Duration = Duration::from_mins(1);
 
@@ -47,6 +49,7 @@ const LONG: Duration = Duration::from_mins(1);
 #[derive(Debug, Default)]
 pub(super) struct Reads {
     began: Mutex<Vec<(u64, Instant)>>,
+    pub(super) tests: Arc<ReadTests>,
 }
 
 /// One read that runs.
@@ -91,12 +94,27 @@ pub(super) enum Ask {
     Answer { request: Body, gzip: bool },
 }
 
-/// What a client may have beside: its protocol, the filters that it may ask for, and objects that are not the copy's yet.
-#[derive(Debug, Default)]
-pub(super) struct Wish {
+/// The origin of a read.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Caller {
+    /// A router that forwards a client's request and expects [`Frame`]s.
+    Router,
+    /// Another agent that fetches for a repair.
+    Peer,
+    /// Any other git client with a grant, such as a pre-receive hook.
+    Direct,
+}
+
+/// Parameters of one read.
+#[derive(Debug)]
+pub(super) struct ReadOptions {
+    pub(super) caller: Caller,
+    pub(super) service: ReadService,
     pub(super) protocol: Option<&'static str>,
     pub(super) filters: Vec<Filter>,
-    pub(super) beside: Option<PathBuf>,
+    pub(super) hidden_refs: HiddenRefs,
+    /// Object directory of an uncommitted push, served in addition to the replica's objects.
+    pub(super) staged_objects: Option<PathBuf>,
 }
 
 /// A validated `Git-Protocol`: nothing else of the client's wishes reaches git.
@@ -104,72 +122,111 @@ pub(super) fn protocol(header: Option<&str>) -> Option<&'static str> {
     ["version=0", "version=1", "version=2"].into_iter().find(|known| header == Some(known))
 }
 
-/// Starts git and answers with what it writes; its first block is awaited, so that a git which fails
-/// at once is an error and not a broken answer.
+/// Starts git and returns its output as a response body. Dropping the body stops git.
 ///
 /// # Errors
-/// `NotFound`, `BadRequest`, `Damaged`, `Failed`.
+/// `NotFound` or `Damaged` if the replica cannot be opened, `Failed` if git cannot start. If git fails before any
+/// output: `BadRequest`, `Damaged` or `Failed`, except for a routed client request, which gets a [`Frame::Exit`].
 pub(super) async fn serve(
     store: &Arc<Store>,
     tasks: &Shutdown,
     id: RepositoryId,
-    wish: &Wish,
+    options: ReadOptions,
     ask: Ask,
     reading: Reading,
 ) -> Result<Body, Refusal> {
     // A foreign setting in the copy's own configuration is undone before git reads it.
     let path = super::content::directory(store, id).await?;
-    let advertisement = matches!(ask, Ask::Advertisement);
-    let mut command = store.git.command(Some(&path), arguments(advertisement, &wish.filters));
-    if let Some(protocol) = wish.protocol {
+    let (advertisement, for_router) = (matches!(ask, Ask::Advertisement), options.caller == Caller::Router);
+    let hold = store.holds.read(id).await;
+    let git = command(store, &path, &options, advertisement)
+        .spawn()
+        .map_err(|error| Refusal::new(RefusalCode::Failed, error.to_string()))?;
+    let mut head = Vec::new();
+    if advertisement && options.protocol != Some("version=2") {
+        head.push(Frame::Data(Bytes::from_static(b"001e# service=git-upload-pack\n0000")));
+    }
+    let (sender, mut receiver) = mpsc::channel(4);
+    let session = ReadSession {
+        store: Arc::clone(store),
+        tasks: tasks.clone(),
+        read_tests: Arc::clone(&reading.reads.tests),
+        id,
+        path,
+        options,
+        advertisement,
+        output: OutputScanner::default(),
+        sender: sender.clone(),
+        withheld: Vec::new(),
+        bytes_sent: 0,
+    };
+    let shutdown = tasks.token();
+    // A separate task keeps the timeouts running while the body is not polled.
+    tasks.spawn_once(async move {
+        tokio::select! {
+            _ = session.run(git, ask, (reading, hold)) => {}
+            () = sender.closed() => {}
+            () = shutdown.cancelled() => {}
+        }
+    });
+    // A routed request gets its headers at once, so that an expensive request does not look like a hung fileserver.
+    if advertisement || !for_router {
+        match receiver.recv().await {
+            Some(Frame::Exit(Err(failure))) => return Err(refusal(failure)),
+            Some(Frame::Exit(Ok(()))) if advertisement => {
+                return Err(Refusal::new(RefusalCode::Failed, "git exited without an advertisement"));
+            }
+            Some(frame) => head.push(frame),
+            None => return Err(Refusal::new(RefusalCode::Cancelled, "the agent is shutting down")),
+        }
+    }
+    let frames = stream::iter(head).chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
+    Ok(if for_router { framed_body(frames) } else { plain_body(frames) })
+}
+
+fn framed_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
+    Body::from_stream(frames.flat_map(|frame| stream::iter(frame.encode().map(Ok::<_, io::Error>))))
+}
+
+/// Builds a body that ends cleanly only if git succeeded or sent its own rejection.
+fn plain_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
+    Body::from_stream(stream::try_unfold(frames.boxed(), |mut frames| async move {
+        match frames.next().await {
+            Some(Frame::Data(data)) => Ok(Some((data, frames))),
+            Some(Frame::Exit(Ok(()) | Err(GitFailure { kind: FailureKind::Rejected, .. }))) => Ok(None),
+            Some(Frame::Exit(Err(failure))) => Err(io::Error::other(failure.reason)),
+            None => Err(io::Error::other("the read was aborted")),
+        }
+    }))
+}
+
+fn refusal(failure: GitFailure) -> Refusal {
+    let code = match failure.kind {
+        FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => RefusalCode::BadRequest,
+        FailureKind::Interrupted => RefusalCode::Failed,
+        FailureKind::Transfer | FailureKind::Other => RefusalCode::Damaged,
+    };
+    Refusal::new(code, failure.reason)
+}
+
+fn command(store: &Store, path: &Path, options: &ReadOptions, advertisement: bool) -> GitCommand {
+    let arguments = match options.service {
+        ReadService::UploadPack => arguments(advertisement, &options.filters),
+        ReadService::UploadArchive => vec!["upload-archive".into(), ".".into()],
+    };
+    let mut command = store.git.command(Some(path), arguments);
+    for pattern in options.hidden_refs.patterns() {
+        command = command.setting("transfer.hideRefs", pattern);
+    }
+    if let Some(protocol) = options.protocol {
         command = command.env("GIT_PROTOCOL", protocol.into());
     }
-    if let Some(objects) = &wish.beside {
+    if let Some(objects) = &options.staged_objects {
         command = command
             .env("GIT_OBJECT_DIRECTORY", objects.into())
             .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", path.join("objects").into());
     }
-    let hold = store.holds.read(id).await;
-    let mut git = command.spawn().map_err(|error| failed(&error))?;
-    let (stdin, stdout) = (git.stdin.take(), git.stdout.take());
-    let (Some(stdin), Some(stdout)) = (stdin, stdout) else {
-        return Err(Refusal::new(RefusalCode::Failed, "git has no pipes"));
-    };
-    let pump = Pump {
-        // Objects that are only beside it may go at any moment: that says nothing of the copy.
-        inventory: wish.beside.is_none().then(|| Arc::clone(&store.inventory)),
-        id,
-        cancel: tasks.token(),
-        git,
-        reading,
-        _hold: hold,
-    };
-    let mut first = Vec::with_capacity(BLOCK);
-    if advertisement && wish.protocol != Some("version=2") {
-        first.extend_from_slice(b"001e# service=git-upload-pack\n0000");
-    }
-    let ours = first.len();
-    let mut talk = Talk::begin(ask, stdin, stdout);
-    talk.hear_out(&mut first).await?;
-    if first.len() == ours {
-        let read = tokio::time::timeout(SILENT, talk.stdout.read_buf(&mut first)).await;
-        if !matches!(read, Ok(Ok(1..))) {
-            pump.ended().await?;
-            // Who asks for nothing gets nothing: git's clients do, before they send much.
-            if matches!(read, Ok(Ok(0))) && !advertisement {
-                return Ok(Body::empty());
-            }
-            return Err(Refusal::new(RefusalCode::Failed, "git ended without an answer"));
-        }
-    }
-    let (sender, receiver) = mpsc::channel::<Result<Bytes, std::io::Error>>(4);
-    // A task of its own: a client that only stops reading must not stop the clock that ends git.
-    tasks.spawn_once(pump.run(talk, sender));
-    let first = futures::stream::once(std::future::ready(Ok(Bytes::from(first))));
-    let rest = futures::stream::unfold(receiver, |mut receiver| async move {
-        receiver.recv().await.map(|block| (block, receiver))
-    });
-    Ok(Body::from_stream(first.chain(rest)))
+    command
 }
 
 /// Upload-pack with every setting fixed that a repository's own configuration could turn.
@@ -190,221 +247,165 @@ fn arguments(advertisement: bool, filters: &[Filter]) -> Vec<OsString> {
     arguments
 }
 
-/// What git writes, and the request that it may still be reading.
-struct Talk {
-    stdout: ChildStdout,
-    feeding: Fuse<BoxFuture<'static, Result<(), Refusal>>>,
+/// The state of one running read.
+struct ReadSession {
+    store: Arc<Store>,
+    tasks: Shutdown,
+    read_tests: Arc<ReadTests>,
+    id: RepositoryId,
+    path: PathBuf,
+    options: ReadOptions,
+    advertisement: bool,
+    output: OutputScanner,
+    /// Output that contains git's error, sent together with the exit. Clients disconnect as soon as they receive the
+    /// error, which would cancel the read before its failure is diagnosed.
+    withheld: Vec<u8>,
+    sender: mpsc::Sender<Frame>,
+    bytes_sent: usize,
 }
 
-impl Talk {
-    fn begin(ask: Ask, stdin: ChildStdin, stdout: ChildStdout) -> Self {
-        let feeding = match ask {
-            Ask::Answer { request, gzip } => feed(request, gzip, stdin).boxed().fuse(),
-            // Nothing is asked: its standard input is closed.
-            Ask::Advertisement => Fuse::terminated(),
-        };
-        Self { stdout, feeding }
-    }
-
-    /// Gives git its request, and keeps what it answers meanwhile: the client sends all before it reads. In protocols 0
-    /// and 1 git tells each object that it knows at once, and waits until somebody reads that. Past [`EARLY`] the
-    /// answer begins before the request has ended.
-    async fn hear_out(&mut self, answer: &mut Vec<u8>) -> Result<(), Refusal> {
-        let mut writes = true;
-        while !self.feeding.is_terminated() && answer.len() < EARLY {
-            tokio::select! {
-                fed = &mut self.feeding => fed?,
-                read = self.stdout.read_buf(answer), if writes => writes = matches!(read, Ok(1..)),
+impl ReadSession {
+    /// Sends git's output and then its exit. Fails if the caller stops accepting frames.
+    async fn run(mut self, git: RunningGit, ask: Ask, guards: (Reading, Hold)) -> Result<(), GitFailure> {
+        let result = self.execute(git, ask).await;
+        drop(guards);
+        let routed = self.options.caller == Caller::Router;
+        if let Err(failure) = &result {
+            self.investigate(failure);
+            if routed
+                && !self.advertisement
+                && let Some(packet) = self.output.error_packet(&failure.reason)
+            {
+                self.send(Frame::Data(packet)).await?;
             }
+        }
+        self.send_withheld().await?;
+        self.send(Frame::Exit(result)).await?;
+        if routed && self.bytes_sent > ROUTER_CLOSES_AFTER {
+            let _ = tokio::time::timeout(ROUTER_SEND_TIMEOUT, self.sender.closed()).await;
         }
         Ok(())
     }
-}
 
-/// Gives git the request, inflated within bounds; then its standard input is closed.
-async fn feed(request: Body, gzip: bool, mut stdin: ChildStdin) -> Result<(), Refusal> {
-    let mut blocks = request.into_data_stream();
-    let mut plain = Plain::new(gzip, LARGEST_REQUEST);
-    loop {
-        let block = match tokio::time::timeout(STALLED, blocks.next()).await {
-            Err(_) => return Err(bad("the request stalled")),
-            Ok(None) => break,
-            Ok(Some(Err(_))) => return Err(bad("the request was broken off")),
-            Ok(Some(Ok(block))) => block,
+    async fn execute(&mut self, mut git: RunningGit, ask: Ask) -> Result<(), GitFailure> {
+        let (Some(stdin), Some(mut stdout)) = (git.stdin.take(), git.stdout.take()) else {
+            return Err(interrupted("git has no pipes"));
         };
-        for piece in block.chunks(PIECE) {
-            if !write(&mut stdin, &plain.of(piece)?).await? {
-                return Ok(());
-            }
-        }
-    }
-    write(&mut stdin, &plain.rest()?).await?;
-    Ok(())
-}
-
-/// A request as git reads it.
-struct Plain {
-    gzip: Option<GzDecoder<Vec<u8>>>,
-    taken: u64,
-    most: u64,
-}
-
-impl Plain {
-    fn new(gzip: bool, most: u64) -> Self {
-        Self { gzip: gzip.then(|| GzDecoder::new(Vec::new())), taken: 0, most }
-    }
-
-    /// What a piece of at most [`PIECE`] bytes says: packed, it becomes a thousand times as long at most.
-    fn of(&mut self, piece: &[u8]) -> Result<Vec<u8>, Refusal> {
-        let plain = match &mut self.gzip {
-            None => piece.to_vec(),
-            Some(gzip) => {
-                gzip.write_all(piece).map_err(|_| bad("the request is not gzip"))?;
-                std::mem::take(gzip.get_mut())
-            }
+        let (body, gzip) = match ask {
+            Ask::Answer { request, gzip } => (request, gzip),
+            Ask::Advertisement => (Body::empty(), false),
         };
-        self.taken += plain.len() as u64;
-        if self.taken > self.most {
-            return Err(bad("the request is too large"));
-        }
-        Ok(plain)
-    }
-
-    fn rest(self) -> Result<Vec<u8>, Refusal> {
-        let rest = self.gzip.map_or(Ok(Vec::new()), GzDecoder::finish);
-        rest.map_err(|_| bad("the request's gzip is not complete"))
-    }
-}
-
-fn bad(why: &str) -> Refusal {
-    Refusal::new(RefusalCode::BadRequest, why)
-}
-
-/// Whether git still listens; one that does not has something to say on its other pipes.
-async fn write(stdin: &mut ChildStdin, bytes: &[u8]) -> Result<bool, Refusal> {
-    match tokio::time::timeout(UNREAD, stdin.write_all(bytes)).await {
-        Ok(written) => Ok(written.is_ok()),
-        Err(_) => Err(Refusal::new(RefusalCode::Failed, "git does not read its request")),
-    }
-}
-
-/// A git that serves, and what is held for it.
-struct Pump {
-    /// Who hears that a copy cannot be served.
-    inventory: Option<Arc<Inventory>>,
-    id: RepositoryId,
-    cancel: CancellationToken,
-    git: RunningGit,
-    reading: Reading,
-    _hold: Hold,
-}
-
-impl Pump {
-    /// Moves what git writes to the client, until either is gone.
-    async fn run(self, mut talk: Talk, sender: mpsc::Sender<Result<Bytes, std::io::Error>>) {
-        loop {
-            let mut block = Vec::with_capacity(BLOCK);
-            let read = tokio::select! {
-                read = tokio::time::timeout(SILENT, talk.stdout.read_buf(&mut block)) => read,
-                fed = &mut talk.feeding => match fed {
-                    Ok(()) => continue,
-                    Err(_) => break,
-                },
-                () = self.cancel.cancelled() => break,
-                () = sender.closed() => return,
-            };
-            match read {
-                Ok(Ok(0)) => {
-                    if let Err(refusal) = self.ended().await
-                        && refusal.code != RefusalCode::NotFound
-                    {
-                        let _ = sender.send(Err(std::io::Error::other(refusal))).await;
-                    }
-                    return;
+        let mut feeding = request::feed(body, gzip, stdin).boxed().fuse();
+        let (mut recorded, mut block, mut open) = (None, Vec::new(), true);
+        while open || !feeding.is_terminated() {
+            block.reserve(BLOCK);
+            tokio::select! {
+                fed = &mut feeding => {
+                    recorded = fed.map_err(|error| GitFailure { kind: FailureKind::BadBody, reason: error.to_string() })?;
                 }
-                Ok(Ok(_)) => {
-                    if sender.send_timeout(Ok(block.into()), STALLED).await.is_err() {
-                        break;
-                    }
+                read = tokio::time::timeout(OUTPUT_TIMEOUT, stdout.read_buf(&mut block)), if open => {
+                    let read = read.map_err(|_| interrupted("timed out waiting for output from git"))?;
+                    open = read.map_err(|error| interrupted(error.to_string()))? > 0;
                 }
-                Ok(Err(_)) | Err(_) => break,
+            }
+            // Clients send the whole request before reading, but protocols 0 and 1 acknowledge each `have` at once.
+            if block.len() >= MAX_EARLY_OUTPUT || (feeding.is_terminated() && !block.is_empty()) {
+                self.output.scan(&block);
+                if self.output.contains_error() && self.withheld.len() < BLOCK {
+                    self.withheld.append(&mut block);
+                } else {
+                    self.send_withheld().await?;
+                    self.send(Frame::Data(std::mem::take(&mut block).into())).await?;
+                }
             }
         }
-        // An answer that only stops would look complete to some clients.
-        let _ = sender.try_send(Err(std::io::Error::other("broken off")));
+        let exit = git.finish(EXIT_TIMEOUT, &self.tasks.token()).await;
+        let exit = exit.map_err(|error| interrupted(error.to_string()))?;
+        if exit.ok() {
+            return Ok(());
+        }
+        Err(GitFailure { kind: self.classify(&exit, recorded.as_deref()).await, reason: exit.words() })
     }
 
-    /// How git ended. A failure that the client did not ask for has the copy flagged.
-    async fn ended(self) -> Result<(), Refusal> {
-        let Self { inventory, id, cancel, git, reading, _hold } = self;
-        let ended = git.finish(STALLED, &cancel).await;
-        drop(reading);
-        match ended {
-            Ok(output) if output.code == Some(0) => Ok(()),
-            Ok(output) if is_asked_for(&output.stderr) => {
-                Err(Refusal::new(RefusalCode::NotFound, output.stderr.trim()))
-            }
-            Ok(output) => {
+    async fn send_withheld(&mut self) -> Result<(), GitFailure> {
+        let withheld = std::mem::take(&mut self.withheld);
+        if withheld.is_empty() { Ok(()) } else { self.send(Frame::Data(withheld.into())).await }
+    }
+
+    async fn send(&mut self, frame: Frame) -> Result<(), GitFailure> {
+        if let Frame::Data(data) = &frame {
+            self.bytes_sent = self.bytes_sent.saturating_add(data.len());
+        }
+        let timeout = match self.options.caller {
+            Caller::Router => ROUTER_SEND_TIMEOUT,
+            Caller::Peer | Caller::Direct => DIRECT_SEND_TIMEOUT,
+        };
+        self.sender.send_timeout(frame, timeout).await.map_err(|_| interrupted("the caller stopped reading"))
+    }
+
+    async fn classify(&self, exit: &GitOutput, request: Option<&[u8]>) -> FailureKind {
+        if exit.was_starved() {
+            return FailureKind::Interrupted;
+        }
+        if self.advertisement {
+            return FailureKind::Other;
+        }
+        if let Some(request) = request
+            && request::is_invalid(&self.store.git, &self.path, request, &self.tasks.token()).await
+        {
+            return FailureKind::InvalidRequest;
+        }
+        self.output.failure_kind(self.options.service)
+    }
+
+    /// Flags or tests the replica if the failure is evidence against it without a comparison to other replicas.
+    fn investigate(&self, failure: &GitFailure) {
+        // Staged objects can be deleted at any time, so a failure to read them says nothing about the replica.
+        if self.options.staged_objects.is_some() {
+            return;
+        }
+        let trusted_input = self.advertisement || self.options.caller == Caller::Peer;
+        match failure.kind {
+            FailureKind::Transfer | FailureKind::Other if trusted_input => {
                 tracing::warn!(
-                    repository.id = id.0,
-                    words = output.stderr.trim(),
-                    "git failed while it served"
+                    repository.id = self.id.0,
+                    reason = failure.reason,
+                    "read failed; replica flagged"
                 );
-                if output.was_starved() {
-                    return Err(Refusal::new(RefusalCode::Failed, output.words()));
-                }
-                if let Some(inventory) = inventory {
-                    inventory.flag(id);
-                }
-                Err(Refusal::new(RefusalCode::Damaged, output.stderr.trim()))
+                self.store.inventory.flag(self.id);
             }
-            Err(error) => Err(failed(&error)),
+            FailureKind::Transfer => self.read_tests.schedule(&self.store, &self.tasks, self.id),
+            _ => tracing::debug!(repository.id = self.id.0, reason = failure.reason, "read failed"),
         }
     }
 }
 
-/// Git's words for what the client did, not the repository.
-fn is_asked_for(words: &str) -> bool {
-    ["not our ref", "the remote end hung up", "protocol error", "bad line length"]
-        .iter()
-        .any(|known| words.contains(known))
+fn interrupted(reason: impl Into<String>) -> GitFailure {
+    GitFailure { kind: FailureKind::Interrupted, reason: reason.into() }
 }
 
-fn failed(error: &GitError) -> Refusal {
-    Refusal::new(RefusalCode::Failed, error.to_string())
+/// Parses the four hexadecimal digits that start a pkt-line into its total length, header included.
+fn packet_length(header: &[u8]) -> Option<usize> {
+    let digit = |sum: usize, digit: &u8| Some(sum * 16 + char::from(*digit).to_digit(16)? as usize);
+    match header.get(..4)?.iter().try_fold(0, digit)? {
+        // Flush, delimiter and response-end packets.
+        0..=2 => Some(4),
+        3 => None,
+        length => Some(length),
+    }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use flate2::Compression;
-    use flate2::write::GzEncoder;
 
-    fn packed(bytes: &[u8]) -> Vec<u8> {
-        let mut encoder = GzEncoder::new(Vec::new(), Compression::best());
-        encoder.write_all(bytes).unwrap();
-        encoder.finish().unwrap()
-    }
-
-    fn inflate(body: &[u8], most: u64) -> Result<Vec<u8>, Refusal> {
-        let mut plain = Plain::new(true, most);
-        let mut all = Vec::new();
-        for piece in body.chunks(PIECE) {
-            all.extend(plain.of(piece)?);
+    #[tokio::test]
+    async fn a_plain_response_ends_cleanly_only_after_git_completed() {
+        for (exit, clean) in [(Some(Ok(())), true), (Some(Err(interrupted("killed"))), false), (None, false)]
+        {
+            let frames = std::iter::once(Frame::Data("PACK".into())).chain(exit.map(Frame::Exit));
+            assert_eq!(axum::body::to_bytes(plain_body(stream::iter(frames)), 100).await.is_ok(), clean);
         }
-        all.extend(plain.rest()?);
-        Ok(all)
-    }
-
-    #[test]
-    fn a_packed_request_is_inflated_and_a_bomb_is_bounded() {
-        let request = b"0032want 0123456789012345678901234567890123456789\n".repeat(1_000);
-        assert_eq!(inflate(&packed(&request), 1 << 20).unwrap(), request);
-        let bomb = packed(&vec![0; 16 << 20]);
-        assert!(bomb.len() < 20_000);
-        assert!(inflate(&bomb, 1 << 20).unwrap_err().message.contains("too large"));
-        assert!(inflate(b"not gzip at all, to be sure", 1 << 20).is_err());
-        assert!(inflate(&packed(&request)[..40], 1 << 20).is_err(), "broken off");
     }
 
     #[test]

@@ -253,6 +253,7 @@ fn api(db: &Database) -> anyhow::Result<Api> {
             evaluate: Arc::new(|_: &[String]| {}),
             path_of: Arc::new(|_, id| format!("{id}.git")),
             change_references: Arc::new(|_, _, _| Box::pin(async { Ok(Vec::new()) })),
+            deliver_markers: Arc::new(|_| Box::pin(async {})),
             set_head: Arc::new(|_, _| Box::pin(async { Ok(()) })),
             is_empty: Arc::new(|_| Box::pin(async { Ok(false) })),
             populate: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),

@@ -1,6 +1,7 @@
 //! The tree of commands, flags and their help.
 
 mod bench;
+mod blank;
 pub mod examples;
 mod goal;
 mod health;

@@ -62,7 +62,7 @@ fn pace(whole: &dyn Fn(&str) -> String) -> String {
     format!("each step waits for the goals' next evaluation: `{}` asks at once", whole("goal evaluate"))
 }
 
-fn until(timeout: Option<&str>) -> anyhow::Result<Option<Instant>> {
+pub(super) fn until(timeout: Option<&str>) -> anyhow::Result<Option<Instant>> {
     let Some(text) = timeout else { return Ok(None) };
     let wait = value::duration(text).map_err(Failure::usage)?;
     Ok(Some(Instant::now() + Duration::from_millis(u64::try_from(wait).unwrap_or_default())))

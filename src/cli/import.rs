@@ -49,6 +49,9 @@ pub struct Imported {
     pub able: Option<u32>,
     /// What else is to be said.
     pub message: String,
+    /// Data that the import leaves behind, such as Git LFS objects.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub warning: Option<String>,
 }
 
 /// What all imports of one command share.
@@ -161,11 +164,20 @@ pub async fn create(
 impl Imports<'_> {
     async fn one(&self, path: &Path, name: &str) -> anyhow::Result<Imported> {
         let source = Source::open(&self.git, path).await?;
+        let imported = self.import(path, name, &source).await?;
+        let warning = source.lfs_warning().await;
+        if let Some(warning) = &warning {
+            eprintln!("warning: {}: {warning}", path.display());
+        }
+        Ok(Imported { warning, ..imported })
+    }
+
+    async fn import(&self, path: &Path, name: &str, source: &Source) -> anyhow::Result<Imported> {
         let content = source.content().await?;
         match self.there(path, name, &content).await? {
             There::No => {}
             There::Same(there) => return Ok(there),
-            There::Empty => return self.populate(path, name, &source, &content).await,
+            There::Empty => return self.populate(path, name, source, &content).await,
         }
         let ask = PlanImport {
             name: name.to_owned(),
@@ -184,6 +196,7 @@ impl Imports<'_> {
             copies: plan.copies.len(),
             wanted: plan.wanted,
             able: None,
+            warning: None,
             message: format!("{}, on {}", size(source.bytes()), places(&plan)),
         };
         if self.ask.change.dry_run {
@@ -192,7 +205,7 @@ impl Imports<'_> {
         let mut asked = few::Asked::from(ask);
         let progress = Progress::new(name, source.bytes());
         let shown = loop {
-            match self.copy(&source, &content, &plan, &progress).await {
+            match self.copy(source, &content, &plan, &progress).await {
                 Ok(shown) => break shown,
                 Err(error) => plan = few::elsewhere(&self.client, &mut asked, error).await?,
             }
@@ -252,6 +265,7 @@ impl Imports<'_> {
             copies: 0,
             wanted: 0,
             able: None,
+            warning: None,
             message: format!("{}, into the repository that is there, which is empty", size(source.bytes())),
         };
         if self.ask.change.dry_run {
@@ -303,6 +317,7 @@ impl Imports<'_> {
             copies: 0,
             wanted: 0,
             able: None,
+            warning: None,
             message: "already there, with the same content".to_owned(),
         }))
     }
@@ -345,6 +360,7 @@ fn refused(path: &Path, name: &str, error: &anyhow::Error) -> Imported {
         copies: 0,
         wanted: 0,
         able: None,
+        warning: None,
         message: sentence(error),
     }
 }

@@ -236,6 +236,7 @@ fn agent_options(config: &Config, options: Options) -> Options {
     Options {
         capacity: agent.capacity,
         bytes_per_second: agent.bytes_per_second,
+        pack_verify_rate: agent.pack_verify_rate,
         sweep,
         reads: agent.reads,
         pushes,

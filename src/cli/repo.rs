@@ -11,6 +11,7 @@ use crate::model::amount::counted;
 use crate::model::fleet::quorum;
 
 mod removals;
+mod scrub;
 
 /// Repositories asked for at a time.
 const PAGE: usize = 500;
@@ -37,6 +38,9 @@ pub async fn run(global: &Global, ask: RepoCommand) -> anyhow::Result<Exit> {
             removals::rename(global, &name, new_name, change).await
         }
         RepoVerb::Show { name } => show(global, &name).await,
+        RepoVerb::Scrub { name, wait, timeout, change } => {
+            scrub::run(global, &name, wait, timeout.as_deref(), change).await
+        }
         RepoVerb::SetHead { name, branch, change } => set_head(global, &name, branch, change).await,
         RepoVerb::SetReplicas { name, wanted, change } => set_replicas(global, &name, wanted, change).await,
     }
@@ -103,10 +107,11 @@ pub fn render(one: &RepositoryShown) -> String {
             yes_no(replica.in_sync).to_owned(),
             replica.checksum.clone().unwrap_or_else(|| "-".into()),
             moment_or_dash(replica.verified_at, now),
+            scrub::status(replica, now),
             replica.path.clone(),
         ]
     });
-    let columns = ["FILESERVER", "RACK", "STATE", "IN SYNC", "CHECKSUM", "VERIFIED", "PATH"];
+    let columns = ["FILESERVER", "RACK", "STATE", "IN SYNC", "CHECKSUM", "VERIFIED", "SCRUBBED", "PATH"];
     format!(
         "{} (repository {}{})\n{}{} wanted; {}, {} must agree on a push; version {}; checksum {}\n{}\n{}{}",
         one.name,

@@ -348,6 +348,18 @@ pub const KEYS: &[Key] = &[
         "Filters that partial clones may ask for, separated by spaces. sparse:oid is left out: it costs a walk through every tree. Empty: no partial clones.",
     ),
     key(
+        "router.hide_refs",
+        Kind::Text,
+        "",
+        "Refs hidden from Git clients, as in git's transfer.hideRefs: prefixes separated by spaces, such as refs/pull. A leading ! exposes a prefix again, and the last match wins. Hidden refs are not advertised, and pushes to them are rejected. The API can still update them.",
+    ),
+    key(
+        "router.send_timeout",
+        Kind::Duration,
+        "5m",
+        "How long a client may accept no response data before the router disconnects it. A slow client that keeps reading has no time limit. Agents end a read that stalls for an hour, regardless of this setting.",
+    ),
+    key(
         "router.anonymous_reads",
         Kind::Switch,
         "false",
@@ -402,10 +414,16 @@ pub const KEYS: &[Key] = &[
         "Bytes per second that all copies of one fileserver share, in and out, whatever each repair allows; 0: no bound. Two thirds of its line leave room for clones and pushes.",
     ),
     key(
+        "agent.pack_verify_rate",
+        Kind::Size,
+        "8MiB",
+        "Bytes per second that an agent may read to verify the pack checksums of replicas that recently served a clone or fetch. 0 disables the check.",
+    ),
+    key(
         "agent.reads",
         Kind::Count { min: 1, max: 10_000 },
         "256",
-        "Reads by git that one agent serves at a time; more wait, and are then refused as busy.",
+        "Concurrent client reads per agent. Further reads wait and are then rejected as busy. Fetches for repairs have a separate limit of the same size.",
     ),
     key(
         "agent.push_packs",
@@ -429,7 +447,7 @@ pub const KEYS: &[Key] = &[
         "agent.fsck",
         Kind::Text,
         "",
-        "What is made of faults in pushed objects, as fault=severity with commas between; severities are ignore, warn and error, faults those of `git help fsck`. Empty: git's own. What was accepted once is never judged again.",
+        "Overrides for the fsck checks on pushed objects, as comma-separated fault=severity pairs. Severities are ignore, warn and error; `git help fsck` lists the faults. Empty: git's strict checks, except harmless legacy faults such as zeroPaddedFilemode and badTimezone. Use the same value on every agent. Imports, repairs and scrubs never reject these faults.",
     ),
     key("agent.sweep", Kind::Duration, "10s", "Shortest time between two sweeps of an agent's inventory."),
     key(

@@ -181,6 +181,8 @@ pub struct AgentConfig {
     pub pushes: usize,
     /// How long one that nobody goes on with is kept.
     pub push_wait: Duration,
+    /// Bytes per second for background verification of pack checksums; 0 disables it.
+    pub pack_verify_rate: i64,
     /// What is made of faults in pushed objects; empty: what git makes of them.
     pub fsck: String,
     /// Shortest time between two sweeps.
@@ -256,6 +258,7 @@ impl Config {
                 reads: read.count("agent.reads")? as usize,
                 push_packs: read.count("agent.push_packs")? as usize,
                 pushes: read.count("agent.pushes")? as usize,
+                pack_verify_rate: read.as_kind("agent.pack_verify_rate", value::size)?,
                 push_wait: read.duration("agent.push_wait")?,
                 fsck: layers.text("agent.fsck"),
                 sweep: read.duration("agent.sweep")?,

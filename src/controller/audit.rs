@@ -9,10 +9,14 @@ use crate::model::amount::counted;
 use crate::model::finding::Subject;
 use crate::model::id::EvaluationId;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 /// Exceptions of one evaluation that are asked about again; there are more than these only where much is wrong.
 const EXAMINED: i64 = 100;
+
+/// Limit for the drift check, which delays the goal's next evaluation.
+const EXAMINE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Goes on to the next slice when it is time, and says what was mended there. What fails is tried with the next
 /// refresh.
@@ -69,7 +73,11 @@ fn mended(shared: &Shared, mended: i64, whose: &str, slice: Option<Slice>) {
 
 /// Says which findings that an evaluation opened the view of suspects would not have given.
 pub(super) async fn examine(shared: &Shared, goal: &Goal, evaluation: EvaluationId) {
-    match drift(shared, goal, evaluation).await {
+    let Ok(result) = tokio::time::timeout(EXAMINE_TIMEOUT, drift(shared, goal, evaluation)).await else {
+        tracing::warn!(goal.name, "drift check timed out; skipping it for this evaluation");
+        return;
+    };
+    match result {
         Ok(None) => {}
         Ok(Some((found, example))) => {
             add(&shared.metrics.drift, found);

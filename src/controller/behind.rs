@@ -1,25 +1,65 @@
-//! The loop beside pushes and imports: a copy that one left behind, or did not make, is looked for now, not at its goal's
-//! next time.
+//! Requests early evaluations when SQL shows a change that a goal has not seen yet.
 //!
-//! A router beside the controller, or one whose wishes Redis carries, says so at once. This needs nothing but SQL, so
-//! the others are heard within seconds too. It repairs nothing: the goal finds the copy, as it would have in time.
+//! Routers also notify the controller directly or through Redis. This loop needs only SQL, so it
+//! works in every deployment. The schedule remains the guarantee.
 
 use super::right::Right;
 use super::{Shared, millis};
-use crate::database::{Result, pushes, repositories};
+use crate::database::{Result, pushes, repositories, triggers};
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Who finds copies that pushes left behind.
-const MATCH: &str = "replicas-match";
-/// Who finds new repositories that lack copies.
-const SUFFICE: &str = "replicas-suffice";
+/// A goal that can be evaluated ahead of its schedule.
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
+enum Trigger {
+    Resync,
+    Replicate,
+    Verify,
+    Repack,
+}
+
+impl Trigger {
+    const ALL: [Self; 4] = [Self::Resync, Self::Replicate, Self::Verify, Self::Repack];
+
+    const fn goal(self) -> &'static str {
+        match self {
+            Self::Resync => "replicas-match",
+            Self::Replicate => "replicas-suffice",
+            Self::Verify => "replicas-verified",
+            Self::Repack => "replicas-packed",
+        }
+    }
+
+    /// Minimum time between two early evaluations.
+    const fn debounce(self) -> Duration {
+        match self {
+            Self::Resync => Duration::ZERO,
+            Self::Replicate | Self::Verify | Self::Repack => Duration::from_secs(10),
+        }
+    }
+
+    async fn has_fired(self, shared: &Shared) -> Result<bool> {
+        let (db, goal, max_age) = (&shared.database, self.goal(), millis(LATELY));
+        let since = triggers::unseen_since(db, goal, max_age).await?;
+        let changed = match self {
+            Self::Replicate => return repositories::any_short(db, goal, max_age).await,
+            Self::Resync => {
+                pushes::any_behind(db, goal, max_age).await?
+                    || triggers::replica_stale(db, since).await?
+                    || triggers::repaired_in_small_backlog(db, goal, since).await?
+            }
+            Self::Verify => triggers::replica_flagged(db, since).await?,
+            Self::Repack => triggers::push_burst(db, since).await?,
+        };
+        Ok(changed || triggers::repaired_under_load(db, goal, since).await?)
+    }
+}
+
 /// How often it looks.
 const PERIOD: Duration = Duration::from_secs(2);
-/// While very many repositories are imported, their goal is evaluated for them so rarely.
-const SPACING: Duration = Duration::from_secs(10);
 /// What was left behind longer ago waits for the goal's own time: something keeps it from being evaluated.
 const LATELY: Duration = Duration::from_mins(1);
 /// A controller that dies leaves this to another after so long.
@@ -28,7 +68,7 @@ const LEASE: Duration = Duration::from_secs(15);
 /// Looks until stopped.
 pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
     let mut right = Right::new(&shared.database, "behind", &shared.holder, LEASE);
-    let mut wanted = None;
+    let mut last_fired = HashMap::new();
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
@@ -39,29 +79,28 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
         }
         tokio::select! {
             () = stop.cancelled() => break,
-            () = look(&shared, &mut wanted) => {}
+            () = poll(&shared, &mut last_fired) => {}
         }
     }
     right.release().await;
 }
 
-/// Wants the goals evaluated that would find something new; `wanted`: when that was last so for new repositories.
-async fn look(shared: &Shared, wanted: &mut Option<Instant>) {
-    let (db, lately) = (&shared.database, millis(LATELY));
-    if is_there(pushes::any_behind(db, MATCH, lately).await) {
-        shared.nudge.evaluate(Some(MATCH));
+async fn poll(shared: &Shared, last_fired: &mut HashMap<Trigger, Instant>) {
+    for trigger in Trigger::ALL {
+        if last_fired.get(&trigger).is_some_and(|at| at.elapsed() < trigger.debounce()) {
+            continue;
+        }
+        match trigger.has_fired(shared).await {
+            Ok(true) => {
+                last_fired.insert(trigger, Instant::now());
+                shared.nudge.evaluate(Some(trigger.goal()));
+            }
+            Ok(false) => {}
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::debug!(error, goal.name = trigger.goal(), "probe for an early evaluation failed");
+                return;
+            }
+        }
     }
-    let rests = wanted.is_some_and(|at| at.elapsed() < SPACING);
-    if !rests && is_there(repositories::any_short(db, SUFFICE, lately).await) {
-        *wanted = Some(Instant::now());
-        shared.nudge.evaluate(Some(SUFFICE));
-    }
-}
-
-fn is_there(looked: Result<bool>) -> bool {
-    looked.unwrap_or_else(|error| {
-        let error = &error as &dyn std::error::Error;
-        tracing::debug!(error, "what pushes and imports left behind could not be looked for");
-        false
-    })
 }

@@ -12,6 +12,7 @@ use super::heads::Heads;
 use super::leaving::Leaving;
 use super::metrics::{add, set};
 use super::paused::Paused;
+use super::recent_sources::RecentSources;
 use super::right::Right;
 use super::room::Room;
 use super::starts::Starts;
@@ -115,13 +116,14 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
     right.release().await;
 }
 
-/// What a dispatcher keeps from one round to the next. All but its room is in SQL.
+/// What a dispatcher keeps from one round to the next. Only `room` and `recent_sources` are not derived from SQL.
 #[derive(Debug, Default)]
 pub(super) struct Kept {
     braking: Braking,
     heads: Heads,
     leaving: Leaving,
     paused: Paused,
+    recent_sources: RecentSources,
     room: Room,
     starts: Starts,
 }
@@ -173,6 +175,7 @@ async fn decide(
     let now = db.now().await?;
     let fleet = view(shared, fileservers, &found, running, &mut kept.leaving);
     let (fleet, started) = tokio::try_join!(fleet, kept.starts.look(db, now))?;
+    let fleet = FleetView { recent_sources: kept.recent_sources.counts(Instant::now()), ..fleet };
     let (ready, held) = braking::hold(shared, found, &fleet, brakes).await?;
     if ready.is_empty() {
         return Ok(Round { looked_at, admitted: 0, deferred: held });
@@ -197,6 +200,7 @@ async fn decide(
     let made = if admitted.is_empty() { Vec::new() } else { attempts::admit(db, &admitted).await? };
     let deferred = if deferred.is_empty() { 0 } else { findings::defer(db, &deferred).await? };
     if !made.is_empty() {
+        kept.recent_sources.record(admitted.iter().filter_map(|(_, plan)| plan.source_id));
         add(&shared.metrics.admitted, made.len() as u64);
         shared.reminders.remind(&made.iter().map(|(attempt, _)| *attempt).collect::<Vec<_>>());
         trace(shared, &made, &admitted);
@@ -266,6 +270,7 @@ async fn view(
         arriving: arriving(running),
         leaving: leaving.bytes(),
         fill_limit: shared.settings.fill_limit,
+        ..FleetView::default()
     };
     for (fileserver, bytes) in landed {
         // What live attempts bring is counted already, resyncs included.
@@ -281,8 +286,9 @@ async fn known(
 ) -> database::Result<BTreeMap<RepositoryId, RepositoryView>> {
     let mut known: BTreeMap<RepositoryId, RepositoryView> = BTreeMap::new();
     for some in ids.chunks(IDS) {
-        let (rows, replicas) =
-            tokio::try_join!(repositories::by_ids(db, some), repositories::replicas_of(db, some))?;
+        // In this order, a concurrent push can only make the replica rows newer than their repository.
+        let rows = repositories::by_ids(db, some).await?;
+        let replicas = repositories::replicas_of(db, some).await?;
         known.extend(
             rows.into_iter().map(|row| (row.id, RepositoryView { repository: row, replicas: vec![] })),
         );

@@ -4,6 +4,7 @@ use super::metrics::add;
 use super::right::Right;
 use super::{Retention, Shared, millis};
 use crate::database::history::{self, History, Routine};
+use crate::database::removal_markers;
 use crate::model::Millis;
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,6 +49,9 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
 /// `true`: there is more than one round takes.
 async fn round(shared: &Shared, right: &mut Right, routine_from: &mut [Millis; Routine::ALL.len()]) -> bool {
     let Ok(now) = shared.database.now().await else { return false };
+    if let Err(error) = removal_markers::prune(&shared.database).await {
+        tracing::warn!(error = &error as &dyn std::error::Error, "pruning removal markers failed");
+    }
     let mut more = false;
     for history in History::ALL {
         let before = now - millis(kept(&shared.settings.retention, history));

@@ -5,7 +5,7 @@
 //! goes on all the while, so that whoever asks is told what is wrong.
 
 use super::standing::{Standing, State};
-use super::{DatabaseError, Doing, PATIENCE, Result};
+use super::{DatabaseError, Doing, PATIENCE, Result, timeouts};
 use crate::clock;
 use sqlx::sqlite::{
     SqliteConnectOptions, SqliteConnection, SqliteJournalMode, SqlitePool, SqlitePoolOptions,
@@ -56,20 +56,30 @@ impl File {
             .busy_timeout(PATIENCE)
             .disable_statement_logging();
         first_connection(&options).await?;
-        let write = SqlitePoolOptions::new().acquire_timeout(TURN).max_connections(1).before_acquire(
-            |connection, _| {
-                Box::pin(async move {
-                    if connection.is_in_transaction() {
-                        return Ok(false);
-                    }
-                    // The one before may have begun lightly. SQLite obeys when it reads this, so it is not kept as a
-                    // statement, but read each time.
-                    connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
-                    Ok(true)
-                })
-            },
-        );
-        let read = SqlitePoolOptions::new().acquire_timeout(PATIENCE).max_connections(READERS);
+        // Renewing the deadline is a round trip to the connection's thread, so it replaces the pool's ping.
+        let pool = || {
+            SqlitePoolOptions::new().test_before_acquire(false).after_connect(|connection, _| {
+                Box::pin(timeouts::limit_sqlite(connection, timeouts::DEFAULT))
+            })
+        };
+        let write = pool().acquire_timeout(TURN).max_connections(1).before_acquire(|connection, _| {
+            Box::pin(async move {
+                timeouts::limit_sqlite(connection, timeouts::DEFAULT).await?;
+                if connection.is_in_transaction() {
+                    return Ok(false);
+                }
+                // The one before may have begun lightly. SQLite obeys when it reads this, so it is not kept as a
+                // statement, but read each time.
+                connection.execute(sqlx::raw_sql("PRAGMA synchronous = FULL")).await?;
+                Ok(true)
+            })
+        });
+        let read =
+            pool().acquire_timeout(PATIENCE).max_connections(READERS).before_acquire(|connection, _| {
+                Box::pin(
+                    async move { timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.map(|()| true) },
+                )
+            });
         Ok(Self {
             read: read.connect_lazy_with(options.clone().pragma("query_only", "ON")),
             write: write.connect_lazy_with(options.clone()),

@@ -21,6 +21,7 @@ use crate::model::{LONGEST_LEASE, Millis};
 use sqlx::types::Json;
 
 mod adopt;
+pub mod barrier;
 mod close;
 mod lately;
 mod settle;
@@ -151,12 +152,36 @@ async fn places_within(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<Plac
 }
 
 /// A write lock: nobody pushes meanwhile.
-#[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteLock {
     /// Why, for the pusher.
     pub reason: String,
     /// How much longer it holds if nobody renews it.
     pub left_ms: Millis,
+}
+
+/// Remaining lifetimes of a repository's write lock and write barrier; zero or negative if unset.
+#[derive(Default, sqlx::FromRow)]
+struct WriteGates {
+    reason: String,
+    lock_ms: Millis,
+    barrier_ms: Millis,
+}
+
+const WRITE_GATES: &str = "/* pushes::write_gates */ SELECT COALESCE(write_lock_reason, '') AS reason, \
+        COALESCE(write_lock_until - (SELECT now FROM clock), 0) AS lock_ms, \
+        COALESCE(write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms \
+   FROM repositories WHERE id = $1";
+
+impl WriteGates {
+    fn lock(&self) -> Option<WriteLock> {
+        (self.lock_ms > 0).then(|| WriteLock { reason: self.reason.clone(), left_ms: self.lock_ms })
+    }
+
+    /// A barrier far beyond its lifetime predates a backward clock step and is ignored.
+    fn is_paused(&self) -> bool {
+        (1..2 * barrier::LIFETIME_MS).contains(&self.barrier_ms)
+    }
 }
 
 /// A push that is open, as whoever waits for it sees it.
@@ -182,6 +207,8 @@ impl Ahead {
 pub struct Standing {
     /// Its write lock.
     pub lock: Option<WriteLock>,
+    /// Whether a repair holds the write barrier.
+    pub paused: bool,
     /// The push before.
     pub ahead: Option<Ahead>,
 }
@@ -192,20 +219,16 @@ pub struct Standing {
 /// When the engine fails.
 pub async fn standing(db: &Database, repository: RepositoryId) -> Result<Standing> {
     let doing = "looking at what is in the way of a push";
-    let lock = on!(db, p => sqlx::query_as(
-        "/* pushes::lock_of */ SELECT COALESCE(write_lock_reason, '') AS reason, \
-                write_lock_until - (SELECT now FROM clock) AS left_ms \
-           FROM repositories WHERE id = $1 AND write_lock_until > (SELECT now FROM clock)",
-    )
-    .bind(repository).fetch_optional(p).await)
-    .doing(doing)?;
+    let gates: Option<WriteGates> =
+        on!(db, p => sqlx::query_as(WRITE_GATES).bind(repository).fetch_optional(p).await).doing(doing)?;
+    let gates = gates.unwrap_or_default();
     let ahead: Option<Ahead> = on!(db, p => sqlx::query_as(
         "/* pushes::ahead */ SELECT id, lease_until - (SELECT now FROM clock) AS left_ms, undecided FROM pushes \
           WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(repository).fetch_optional(p).await)
     .doing(doing)?;
-    Ok(Standing { lock, ahead: ahead.map(Ahead::bounded) })
+    Ok(Standing { lock: gates.lock(), paused: gates.is_paused(), ahead: ahead.map(Ahead::bounded) })
 }
 
 /// The highest epoch of a repository whose push is over: a fence up to here ends nothing that may still stand.
@@ -271,6 +294,8 @@ pub enum Opened {
     Removed,
     /// Nobody pushes now.
     Locked(WriteLock),
+    /// A repair holds the write barrier; retry shortly.
+    Paused,
     /// Another push came in between: references are to be read again.
     Moved,
     /// Another push is open: it is waited for, or settled where its lease is over.
@@ -311,14 +336,9 @@ async fn try_open(db: &Database, ask: &Opening<'_>) -> Result<Opened> {
 
 async fn in_the_way(tx: &mut Tx, row: &Repository, base_version: i64) -> Result<Option<Opened>> {
     let doing = "looking at what is in the way of a push";
-    let lock: Option<WriteLock> = within!(&mut *tx, c => sqlx::query_as(
-        "/* pushes::locked */ SELECT COALESCE(write_lock_reason, '') AS reason, \
-                write_lock_until - (SELECT now FROM clock) AS left_ms \
-           FROM repositories WHERE id = $1 AND write_lock_until > (SELECT now FROM clock)",
-    )
-    .bind(row.id).fetch_optional(c).await)
-    .doing(doing)?;
-    if let Some(lock) = lock {
+    let gates: WriteGates =
+        within!(&mut *tx, c => sqlx::query_as(WRITE_GATES).bind(row.id).fetch_one(c).await).doing(doing)?;
+    if let Some(lock) = gates.lock() {
         return Ok(Some(Opened::Locked(lock)));
     }
     let ahead: Option<Ahead> = within!(tx, c => sqlx::query_as(
@@ -328,7 +348,8 @@ async fn in_the_way(tx: &mut Tx, row: &Repository, base_version: i64) -> Result<
     .bind(row.id).fetch_optional(c).await)
     .doing(doing)?;
     let moved = (row.version != base_version).then_some(Opened::Moved);
-    Ok(ahead.map(|ahead| Opened::Busy(ahead.bounded())).or(moved))
+    let paused = gates.is_paused().then_some(Opened::Paused);
+    Ok(ahead.map(|ahead| Opened::Busy(ahead.bounded())).or(paused).or(moved))
 }
 
 /// The next push epoch of a repository whose row is locked, above one that was seen elsewhere.

@@ -30,6 +30,8 @@ pub struct Restored {
     pub repair_epoch: i64,
     /// The highest push epoch that an agent has seen.
     pub push_epoch: i64,
+    /// Whether it had been removed. It is restored as removed, and its retention starts again.
+    pub removed: bool,
     /// Its copies.
     pub copies: Vec<RestoredCopy>,
 }
@@ -77,7 +79,7 @@ pub async fn restore(db: &Database, all: &[Restored], dry: bool) -> Result<Rebui
         if !known.insert(one.id) {
             continue;
         }
-        let mut name = one.name.clone();
+        let mut name = if one.removed { format!("@{}", one.id) } else { one.name.clone() };
         if taken.contains(&name) {
             // Numbers are given once, so this name is nobody's.
             name = format!("{name}.{}", one.id);
@@ -85,7 +87,7 @@ pub async fn restore(db: &Database, all: &[Restored], dry: bool) -> Result<Rebui
         }
         taken.insert(name.clone());
         rebuilt.made.push(one.id);
-        copies.extend(one.copies.iter().map(|copy| CopyRow::new(one.id, copy)));
+        copies.extend(one.copies.iter().map(|copy| CopyRow::new(one, copy)));
         repositories.push(RepositoryRow::new(one, name));
     }
     if repositories.is_empty() {
@@ -104,6 +106,7 @@ pub async fn restore(db: &Database, all: &[Restored], dry: bool) -> Result<Rebui
 struct RepositoryRow {
     id: i64,
     name: String,
+    removed_name: Option<String>,
     object_format: &'static str,
     bytes: i64,
     wanted: u32,
@@ -119,6 +122,7 @@ impl RepositoryRow {
         Self {
             id: one.id.0,
             name,
+            removed_name: one.removed.then(|| one.name.clone()),
             object_format: one.object_format.as_str(),
             bytes: one.bytes,
             wanted: one.wanted,
@@ -134,6 +138,7 @@ impl RepositoryRow {
 #[derive(serde::Serialize)]
 struct CopyRow {
     repository_id: i64,
+    state: &'static str,
     fileserver_id: i64,
     version: i64,
     checksum: Option<String>,
@@ -143,9 +148,10 @@ struct CopyRow {
 }
 
 impl CopyRow {
-    fn new(repository: RepositoryId, copy: &RestoredCopy) -> Self {
+    fn new(repository: &Restored, copy: &RestoredCopy) -> Self {
         Self {
-            repository_id: repository.0,
+            repository_id: repository.id.0,
+            state: if repository.removed { "removing" } else { "live" },
             fileserver_id: copy.fileserver_id.0,
             version: copy.version,
             checksum: copy.checksum.as_ref().map(|sum| hex(&sum.sum)),
@@ -207,16 +213,18 @@ async fn taken_names(tx: &mut Tx, all: &[Restored]) -> Result<BTreeSet<String>> 
 async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> {
     let text = tx.engine().text(
         "/* rebuild::repositories, sqlite */ INSERT INTO repositories (id, name, object_format, bytes, wanted, seats, \
-                version, checksum, checksum_key, push_epoch, repair_epoch, created_at) \
+                version, checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at, created_at) \
          SELECT value->>'id', value->>'name', value->>'object_format', value->>'bytes', value->>'wanted', \
                 value->>'wanted', value->>'version', unhex(value->>'checksum'), value->>'checksum_key', \
-                value->>'push_epoch', value->>'repair_epoch', (SELECT now FROM clock) FROM json_each($1)",
+                value->>'push_epoch', value->>'repair_epoch', value->>'removed_name', \
+                (SELECT now FROM clock WHERE value->>'removed_name' IS NOT NULL), (SELECT now FROM clock) FROM json_each($1)",
         "/* rebuild::repositories, postgres */ INSERT INTO repositories (id, name, object_format, bytes, wanted, seats, \
-                version, checksum, checksum_key, push_epoch, repair_epoch, created_at) \
+                version, checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at, created_at) \
          SELECT n.id, n.name, n.object_format, n.bytes, n.wanted, n.wanted, n.version, decode(n.checksum, 'hex'), \
-                n.checksum_key, n.push_epoch, n.repair_epoch, (SELECT now FROM clock) \
+                n.checksum_key, n.push_epoch, n.repair_epoch, n.removed_name, \
+                (SELECT now FROM clock WHERE n.removed_name IS NOT NULL), (SELECT now FROM clock) \
            FROM jsonb_to_recordset($1) AS n (id BIGINT, name TEXT, object_format TEXT, bytes BIGINT, wanted BIGINT, \
-                version BIGINT, checksum TEXT, checksum_key BIGINT, push_epoch BIGINT, repair_epoch BIGINT)",
+                version BIGINT, checksum TEXT, checksum_key BIGINT, push_epoch BIGINT, repair_epoch BIGINT, removed_name TEXT)",
     );
     within!(tx, c => sqlx::query(text).bind(Json(rows)).execute(c).await.map(drop))
         .doing("making repositories' rows anew")
@@ -226,17 +234,17 @@ async fn insert_replicas(tx: &mut Tx, rows: &[CopyRow]) -> Result<()> {
     let text = tx.engine().text(
         "/* rebuild::replicas, sqlite */ INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, \
                 checksum_key, in_sync, out_of_sync_since, bytes, state_since) \
-         SELECT value->>'repository_id', value->>'fileserver_id', 'live', value->>'version', \
+         SELECT value->>'repository_id', value->>'fileserver_id', value->>'state', value->>'version', \
                 unhex(value->>'checksum'), value->>'checksum_key', value->>'in_sync', \
                 CASE WHEN value->>'in_sync' THEN NULL ELSE (SELECT now FROM clock) END, value->>'bytes', \
                 (SELECT now FROM clock) FROM json_each($1)",
         "/* rebuild::replicas, postgres */ INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, \
                 checksum_key, in_sync, out_of_sync_since, bytes, state_since) \
-         SELECT n.repository_id, n.fileserver_id, 'live', n.version, decode(n.checksum, 'hex'), n.checksum_key, \
+         SELECT n.repository_id, n.fileserver_id, n.state, n.version, decode(n.checksum, 'hex'), n.checksum_key, \
                 n.in_sync, CASE WHEN n.in_sync THEN NULL ELSE (SELECT now FROM clock) END, n.bytes, \
                 (SELECT now FROM clock) \
            FROM jsonb_to_recordset($1) AS n (repository_id BIGINT, fileserver_id BIGINT, version BIGINT, checksum TEXT, \
-                checksum_key BIGINT, in_sync BOOLEAN, bytes BIGINT)",
+                checksum_key BIGINT, in_sync BOOLEAN, bytes BIGINT, state TEXT)",
     );
     within!(tx, c => sqlx::query(text).bind(Json(rows)).execute(c).await.map(drop))
         .doing("making replicas' rows anew")

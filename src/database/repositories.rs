@@ -2,7 +2,7 @@
 use super::rows::{self, ReplicaRow, RepositoryRow};
 use super::transaction::{Tx, retrying, within};
 use super::values::{Ids, Words};
-use super::{Database, DatabaseError, Doing, Engine, Result, on, replicas};
+use super::{Database, DatabaseError, Doing, Engine, Result, on, on_writer, replicas};
 use crate::model::Millis;
 use crate::model::fleet::{Replica, Repository};
 use crate::model::id::RepositoryId;
@@ -85,6 +85,30 @@ pub async fn by_ids(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repositor
     let rows: Vec<RepositoryRow> =
         on!(db, p => sqlx::query_as(text).bind(&ids).fetch_all(p).await).doing("looking up repositories")?;
     rows::all(rows)
+}
+
+/// Records that an operator chose the default branch, so that the first push does not move HEAD.
+///
+/// # Errors
+/// Fails if the query fails.
+pub async fn pin_head(db: &Database, id: RepositoryId) -> Result<()> {
+    on_writer!(db, p => sqlx::query(
+        "/* repositories::pin_head */ UPDATE repositories SET head_pinned = TRUE WHERE id = $1",
+    )
+    .bind(id).execute(p).await.map(drop))
+    .doing("pinning the default branch")
+}
+
+/// Returns whether [`pin_head`] was called for the repository.
+///
+/// # Errors
+/// Fails if the query fails.
+pub async fn is_head_pinned(db: &Database, id: RepositoryId) -> Result<bool> {
+    on!(db, p => sqlx::query_scalar(
+        "/* repositories::is_head_pinned */ SELECT EXISTS (SELECT 1 FROM repositories WHERE id = $1 AND head_pinned)",
+    )
+    .bind(id).fetch_one(p).await)
+    .doing("checking whether the default branch is pinned")
 }
 
 /// When one was made here.

@@ -81,6 +81,29 @@ pub async fn by_name(db: &Database, name: &str, or: &str) -> Result<Option<Route
     Ok(route)
 }
 
+/// Like [`by_name`], but falls back to former names. The route always has the repository's current name.
+///
+/// A former name belongs to the last repository that had it, and resolves to `None` if that one was removed.
+///
+/// # Errors
+/// Fails if a query fails.
+pub async fn resolve(db: &Database, name: &str, or: &str) -> Result<Option<Route>> {
+    if let Some(route) = by_name(db, name, or).await? {
+        return Ok(Some(route));
+    }
+    let renamed: Option<(RepositoryId, String)> = on!(db, p => sqlx::query_as(
+        "/* routing::resolve */ SELECT id, name FROM repositories WHERE removed_at IS NULL AND id = COALESCE( \
+           (SELECT repository_id FROM former_names WHERE name = $1 ORDER BY generation DESC, repository_id DESC LIMIT 1), \
+           (SELECT repository_id FROM former_names WHERE name = $2 ORDER BY generation DESC, repository_id DESC LIMIT 1))",
+    )
+    .bind(name).bind(or).fetch_optional(p).await)
+    .doing("looking up a former repository name")?;
+    let Some((id, name)) = renamed else { return Ok(None) };
+    // A second rename between the queries must not look like a free name, which a push could claim.
+    let route = by_name(db, &name, &name).await?.filter(|route| route.id == id);
+    Ok(Some(route.unwrap_or(Route { id, name, copies: Vec::new() })))
+}
+
 fn place(row: RouteRow) -> Result<Option<Place>> {
     let RouteRow { fileserver_id, state, fileserver, url, rack, intent, health, empty_since, load, .. } = row;
     let (Some(id), Some(name), Some(url), Some(state), Some(intent), Some(health)) =

@@ -4,6 +4,7 @@
 //! in one transaction, and only where no fleet is: nothing that is there is ever taken away. Copies of a repository
 //! stand in different racks, those of one fileserver have their others all over the fleet. Checks of disks and
 //! objects are as old as they are where these are always done in time, so some are due at any moment.
+use super::timeouts;
 use super::transaction::{Tx, within};
 use super::{Database, DatabaseError, Doing, Engine, Pools, Result, on, on_writer};
 use crate::model::Millis;
@@ -87,7 +88,7 @@ impl Sample {
     /// # Errors
     /// When the database holds a fleet or a sample, or the engine fails; then nothing has changed.
     pub async fn make(&self, db: &Database, say: impl Fn(i64)) -> Result<()> {
-        let mut tx = Tx::begin(db).await?;
+        let mut tx = timeouts::begin(db, timeouts::BULK).await?;
         let now = empty(&mut tx).await?;
         let aside = lay_aside(&mut tx).await?;
         self.fileservers(&mut tx, now).await?;
@@ -250,7 +251,7 @@ async fn define(tx: &mut Tx, text: String) -> Result<()> {
 /// # Errors
 /// When the engine fails.
 pub async fn strip(db: &Database) -> Result<()> {
-    let mut tx = Tx::begin(db).await?;
+    let mut tx = timeouts::begin(db, timeouts::BULK).await?;
     let text = tx.engine().text(
         "/* sample::all, sqlite */ SELECT 'DROP ' || type || ' ' || name FROM sqlite_master \
           WHERE type IN ('index', 'trigger') AND tbl_name IN ('repositories', 'replicas') AND sql IS NOT NULL",
@@ -287,7 +288,7 @@ async fn analyze(db: &Database) -> Result<()> {
         "/* sample::analyze, postgres */ VACUUM (ANALYZE) repositories, replicas",
         "/* sample::analyze_small, postgres */ ANALYZE fileservers, racks, counters, suspect",
     ] {
-        sqlx::query(text).execute(&server.pool()).await.doing("analyzing a sample")?;
+        server.execute_unbounded(text).await.doing("analyzing a sample")?;
     }
     Ok(())
 }

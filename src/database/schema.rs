@@ -3,7 +3,7 @@
 //! Both engines have the same numbers. The migrations are part of the program, so a
 //! program and its tables cannot be mixed up on disk.
 
-use super::{Database, DatabaseError, Doing, Engine, Pools, Result, SchemaState, on};
+use super::{Database, DatabaseError, Doing, Engine, Pools, Result, SchemaState, on, timeouts};
 use sqlx::migrate::{MigrateError, Migrator};
 
 mod served;
@@ -38,6 +38,7 @@ pub(super) async fn migrate(db: &Database) -> Result<usize> {
         Pools::Sqlite(pools) => {
             let doing = "migrating the database file";
             let mut transaction = pools.write.begin_with("BEGIN IMMEDIATE").await.doing(doing)?;
+            timeouts::limit_sqlite(&mut transaction, timeouts::BULK).await.doing(doing)?;
             SQLITE.run_direct(None, &mut *transaction, false).await.map_err(readable)?;
             transaction.commit().await.doing(doing)?;
         }

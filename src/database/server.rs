@@ -146,6 +146,14 @@ impl Server {
         self.inner.current.read().unwrap_or_else(PoisonError::into_inner).pool.clone()
     }
 
+    /// Runs a statement outside the pool and its statement timeout. For `VACUUM` in benchmarks.
+    pub(super) async fn execute_unbounded(&self, text: &'static str) -> sqlx::Result<()> {
+        let options = self.address(self.at());
+        let mut connection = Box::pin(options.connect()).await?;
+        sqlx::query(text).execute(&mut connection).await?;
+        connection.close().await
+    }
+
     /// Closes the pool.
     pub(super) async fn close(&self) {
         self.pool().close().await;
@@ -334,7 +342,8 @@ fn pool(options: &PgConnectOptions, last_ended: &LastEnded) -> PgPool {
         .after_connect(|connection, _| {
             Box::pin(async move {
                 let text = "/* server::session, postgres */ SELECT set_config('jit', 'off', false)";
-                sqlx::query(text).execute(connection).await.map(drop)
+                sqlx::query(text).execute(&mut *connection).await?;
+                super::timeouts::limit_postgres(connection).await
             })
         })
         .before_acquire(move |connection, meta| {

@@ -7,7 +7,7 @@
 
 use super::file::File;
 use super::server::{Leash, Server};
-use super::{Database, DatabaseError, Doing, Engine, Pools, Result};
+use super::{Database, DatabaseError, Doing, Engine, Pools, Result, timeouts};
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{Connection, Postgres, Sqlite, Transaction};
 
@@ -135,6 +135,7 @@ impl Tx {
         match self {
             Self::Sqlite(_) => Ok(()),
             Self::Apart(connection) => {
+                timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.doing(doing)?;
                 retrying!(sqlx::query("BEGIN IMMEDIATE").execute(&mut *connection).await.doing(doing))
                     .map(drop)
             }

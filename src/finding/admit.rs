@@ -8,7 +8,7 @@
 use super::limits::Limits;
 use super::order::Turns;
 use crate::model::Millis;
-use crate::model::attempt::{Attempt, Plan};
+use crate::model::attempt::{Attempt, Plan, Step};
 use crate::model::finding::{Deferral, Finding, Lane, Subject};
 use crate::model::id::AttemptId;
 use crate::repair::plan::plan_under;
@@ -127,11 +127,21 @@ pub fn admit(facts: &Facts<'_>) -> Vec<Admission> {
     decisions
 }
 
-/// Findings by subject, where there are several and one of them is tired.
-fn rivals(findings: &[Finding]) -> BTreeMap<Subject, Vec<usize>> {
-    let tired = findings.iter().filter(|one| one.ineffective >= TIRED_AFTER);
+/// Whether a finding takes precedence over checks and maintenance of its repository, whatever their priority.
+///
+/// A repair that keeps failing loses this right: it may need a check to finish and expose a corrupt source.
+fn restores_redundancy(finding: &Finding, repairs: &Repairs) -> bool {
+    let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
+    repair.is_some_and(|repair| matches!(repair.step, Step::Resync | Step::Replicate))
+        && finding.tries.saturating_add(finding.ineffective) < TIRED_AFTER
+}
+
+/// Groups findings by subject, for the subjects whose findings may be decided out of priority order.
+fn rivals(findings: &[Finding], repairs: &Repairs) -> BTreeMap<Subject, Vec<usize>> {
+    let reordered =
+        findings.iter().filter(|one| one.ineffective >= TIRED_AFTER || restores_redundancy(one, repairs));
     let mut rivals: BTreeMap<Subject, Vec<usize>> =
-        tired.map(|one| (one.subject.at_once(), Vec::new())).collect();
+        reordered.map(|one| (one.subject.at_once(), Vec::new())).collect();
     if rivals.is_empty() {
         return rivals;
     }
@@ -150,7 +160,7 @@ struct Round<'a> {
     attempts: BTreeMap<Subject, &'a Attempt>,
     /// Those that this round has decided to work on, or to clear for work.
     taken: BTreeSet<Subject>,
-    /// Findings about a subject of which one is tired.
+    /// See [`rivals`].
     rivals: BTreeMap<Subject, Vec<usize>>,
     decided: BTreeSet<usize>,
 }
@@ -162,21 +172,24 @@ impl<'a> Round<'a> {
             limits: Limits::new(facts.fleet, facts.fleet_in_flight, facts.running, facts.started),
             attempts: facts.running.iter().map(|one| (one.subject.at_once(), one)).collect(),
             taken: BTreeSet::new(),
-            rivals: rivals(facts.findings),
+            rivals: rivals(facts.findings, facts.repairs),
             decided: BTreeSet::new(),
         }
     }
 
-    /// Findings about the same subject that go before this one, because it was tried without effect more often.
+    /// Findings about the same subject that are decided before this one: those with fewer ineffective attempts, and
+    /// those that would preempt it as soon as it started.
     fn rivals_of(&self, index: usize) -> Vec<usize> {
         let findings = self.facts.findings;
         let one = &findings[index];
-        let Some(all) = self.rivals.get(&one.subject.at_once()).filter(|_| one.ineffective >= TIRED_AFTER)
-        else {
-            return Vec::new();
+        let Some(all) = self.rivals.get(&one.subject.at_once()) else { return Vec::new() };
+        let preemptible = self.repair_of(one).is_ok_and(Repair::yields);
+        let goes_first = |other: &Finding| {
+            (one.ineffective >= TIRED_AFTER && other.ineffective < one.ineffective)
+                || (preemptible && restores_redundancy(other, self.facts.repairs))
         };
         let mut before: Vec<usize> =
-            all.iter().copied().filter(|other| findings[*other].ineffective < one.ineffective).collect();
+            all.iter().copied().filter(|other| goes_first(&findings[*other])).collect();
         before
             .sort_by_key(|other| (findings[*other].ineffective, Reverse(findings[*other].priority), *other));
         before
@@ -196,14 +209,13 @@ impl<'a> Round<'a> {
         let seed = self.facts.seed ^ finding.id.0.unsigned_abs().wrapping_mul(0x9E37_79B9_7F4A_7C15);
         let pressure = self.limits.pressure(finding.lane, repair);
         let plan = plan_under(finding, repair, self.facts.fleet, &pressure, seed)?;
-        if let Some(attempt) = in_the_way {
-            self.limits.allows(finding.lane, repair, &plan)?;
-            self.taken.insert(finding.subject.at_once());
-            return Ok(Admission::Yield { finding: index, attempt });
-        }
+        // A preemption reserves its slot too. Otherwise one free slot would cancel maintenance in many repositories.
         self.limits.take(finding.lane, repair, &plan)?;
         self.taken.insert(finding.subject.at_once());
-        Ok(Admission::Admit { finding: index, plan })
+        Ok(match in_the_way {
+            Some(attempt) => Admission::Yield { finding: index, attempt },
+            None => Admission::Admit { finding: index, plan },
+        })
     }
 
     fn repair_of(&self, finding: &Finding) -> Result<&'a Repair, Deferral> {
@@ -238,17 +250,30 @@ impl<'a> Round<'a> {
             return Err(busy());
         }
         let Some(attempt) = self.attempts.get(&subject) else { return Ok(None) };
-        let running = self.facts.repairs.get(&attempt.repair);
-        // What reads does not end what reads; but tidying takes hours, and a verification is not made to wait for it.
-        let yields = running.is_some_and(|running| {
-            running.yields() && (!repair.yields() || (running.tidies() && !repair.tidies()))
-        });
-        let urgency = |lane, priority| (lane == Lane::Last, priority);
-        let more_urgent = urgency(finding.lane, finding.priority) > urgency(attempt.lane, attempt.priority);
-        if yields && more_urgent {
-            return Ok(Some(attempt.id));
+        if self.preempts(finding, repair, attempt) { Ok(Some(attempt.id)) } else { Err(busy()) }
+    }
+
+    /// Whether a finding may cancel the live attempt of its repository. Only verify, scrub and repack are ever
+    /// cancelled, and scrub and repack never cancel anything.
+    fn preempts(&self, finding: &Finding, repair: &Repair, attempt: &Attempt) -> bool {
+        let preemptible = self.facts.repairs.get(&attempt.repair).is_some_and(Repair::yields);
+        if !preemptible || repair.tidies() || self.is_obsolete(finding, repair) {
+            return false;
         }
-        Err(busy())
+        let urgency = |lane, priority| (lane == Lane::Last, priority);
+        restores_redundancy(finding, self.facts.repairs)
+            || urgency(finding.lane, finding.priority) > urgency(attempt.lane, attempt.priority)
+    }
+
+    /// Whether the replica has changed since the evaluation, so that the worker's recheck would drop the attempt.
+    fn is_obsolete(&self, finding: &Finding, repair: &Repair) -> bool {
+        let Subject::Replica(repository, fileserver) = finding.subject else { return false };
+        let replica = self.facts.fleet.repositories.get(&repository).and_then(|view| view.on(fileserver));
+        replica.is_some_and(|replica| match repair.step {
+            Step::Resync => replica.in_sync,
+            Step::Verify => !replica.in_sync,
+            _ => false,
+        })
     }
 
     fn defer(&self, finding: usize, deferral: Deferral) -> Admission {

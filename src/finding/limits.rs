@@ -50,6 +50,7 @@ pub struct Limits<'a> {
     pools: BTreeMap<Share, BTreeMap<String, Pool>>,
     started: BTreeMap<String, u32>,
     busy: PerId<FileserverId, u32>,
+    sending: PerId<FileserverId, u32>,
     arriving: PerId<FileserverId, i64>,
 }
 
@@ -68,6 +69,7 @@ impl<'a> Limits<'a> {
             pools: BTreeMap::new(),
             started: started.clone(),
             busy: PerId::default(),
+            sending: PerId::default(),
             arriving: PerId::default(),
         };
         for attempt in running {
@@ -132,6 +134,9 @@ impl<'a> Limits<'a> {
         *self.in_fleet.entry(share).or_insert(0) += 1;
         let pool = self.pools.entry(share).or_default().entry(repair.to_owned()).or_default();
         pool.in_flight += 1;
+        if let Some(source) = plan.source_id {
+            *self.sending.slot(source) += 1;
+        }
         let mut racks = BTreeSet::new();
         for id in ends(plan) {
             *self.busy.slot(id) += 1;
@@ -170,6 +175,10 @@ impl Pressure for PoolPressure<'_, '_> {
 
     fn busy(&self, id: FileserverId) -> u32 {
         self.limits.busy.get(id)
+    }
+
+    fn sending(&self, id: FileserverId) -> u32 {
+        self.limits.sending.get(id)
     }
 
     fn barred(&self, id: FileserverId) -> Option<Deferral> {

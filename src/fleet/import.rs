@@ -6,6 +6,7 @@ use crate::model::checksum::Target;
 use crate::model::fleet::ObjectFormat;
 use crate::model::grant::{Action, End};
 use crate::model::id::RepositoryId;
+use crate::model::push::INITIAL_HEAD;
 use crate::model::wire::{Identity, ImportAnswer, ImportRequest, PackAnswer};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -75,9 +76,6 @@ impl Importer {
     }
 }
 
-/// Where HEAD leads in a repository that nobody pushed to.
-const UNBORN: &str = "refs/heads/main";
-
 impl Agents {
     /// Makes an empty copy of a new repository. Where it is there already, that is the answer, so it may be asked again:
     /// an agent is busy while another first push has the same copy made.
@@ -93,8 +91,8 @@ impl Agents {
         wanted: u32,
     ) -> Result<ImportAnswer, CallError> {
         let identity = Identity { repository: id, name: name.to_owned(), object_format, wanted, version: 1 };
-        let references = STANDARD.encode(format!("HEAD ref:{UNBORN}\n"));
-        let ask = ImportRequest { identity, head: Target::Symbolic(UNBORN.to_owned()), references };
+        let references = STANDARD.encode(format!("HEAD ref:{INITIAL_HEAD}\n"));
+        let ask = ImportRequest { identity, head: Target::Symbolic(INITIAL_HEAD.to_owned()), references };
         let path = format!("/v1/repositories/{id}/import");
         self.again(|| {
             let grant = self.sign(to, &Wish::about(Action::Import, Some(id)));

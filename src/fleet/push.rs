@@ -4,6 +4,7 @@
 //! done, and a finish may be asked again with the same answer.
 
 use super::{Agents, CallError, LONG_GRANT, SHORT_GRANT, Watch, Wish};
+use crate::body::ByteStream;
 use crate::model::Millis;
 use crate::model::grant::{Action, End, GRANT_HEADER};
 use crate::model::id::RepositoryId;
@@ -13,7 +14,7 @@ use crate::model::wire::push::{
 };
 use crate::model::wire::{CopyAnswer, ResyncRequest};
 use bytes::Bytes;
-use futures::Stream;
+use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use reqwest::Method;
 use std::time::Duration;
 
@@ -63,6 +64,24 @@ impl Agents {
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/pack");
         let call = self.call(to, &self.sign(to, &wish), Method::PUT, &path);
         call.body(reqwest::Body::wrap_stream(pack)).watched(watch).await
+    }
+
+    /// Streams the self-contained pack that a replica has staged for a push. The stream is empty if
+    /// the push has no objects. `within` limits the wait for the response headers.
+    ///
+    /// # Errors
+    /// As [`CallError`]; `NotFound` if the push is unknown, `BadRequest` if it is not staged.
+    pub async fn staged_pack(
+        &self,
+        from: &End,
+        id: RepositoryId,
+        ingest: &str,
+        within: Duration,
+    ) -> Result<ByteStream, CallError> {
+        let grant = self.sign(from, &Wish::about(Action::Push, Some(id)));
+        let path = format!("/v1/repositories/{id}/pushes/{ingest}/pack");
+        let response = self.call(from, &grant, Method::GET, &path).begun(within).await?;
+        Ok(response.bytes_stream().map_err(std::io::Error::other).boxed())
     }
 
     /// Where git can read what a copy has and, beside it, what a push brought; open to whoever shows the header, for

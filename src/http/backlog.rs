@@ -43,10 +43,10 @@ impl Asked {
     /// # Errors
     /// When the state is not one, there is no such fileserver, or the engine fails.
     pub(super) async fn filter(&self, api: &Api) -> Result<BacklogFilter, Problem> {
-        let state = self.state.as_deref().filter(|word| !word.is_empty()).map(str::parse).transpose();
+        let state = self.state.as_deref().map(str::parse).transpose();
         let state = state
             .map_err(|error: crate::model::token::UnknownWord| Problem::bad_request(error.to_string()))?;
-        let fileserver = match self.fileserver.as_deref().filter(|name| !name.is_empty()) {
+        let fileserver = match self.fileserver.as_deref() {
             Some(name) => Some(fileservers::find(api, name).await?.name),
             None => None,
         };

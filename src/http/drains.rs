@@ -136,7 +136,7 @@ pub struct Asked {
 /// When there is no such fileserver, or the engine fails.
 pub async fn list(State(api): State<Api>, Query(asked): Query<Asked>) -> Answer<DrainList> {
     let mut wanted = Vec::new();
-    for name in asked.fileservers.split(',').filter(|name| !name.is_empty()) {
+    for name in asked.fileservers.split_terminator(',') {
         wanted.push(find(&api, name).await?.id);
     }
     let (mut rows, now) = (Vec::new(), api.db.now().await?);

@@ -1,4 +1,4 @@
-//! Repositories are removed, brought back, renamed. A wish is a row: no agent is called here.
+//! Endpoints that remove, undelete and rename repositories.
 
 use super::fileservers::noting;
 use super::imports::check_repository_name;
@@ -45,6 +45,7 @@ pub async fn remove(
     let detail = serde_json::json!({ "id": one.id, "copies": copies });
     let db = noting(&api, &who, "repo.remove", &one.name, Some(&ask.reason), detail);
     repositories::remove(&db, one.id).await?;
+    (api.hooks.deliver_markers)(one.id).await;
     let message = format!(
         "repository {} ({}) is removed, its name is free; `trued repo undelete {}` brings it back until its {} {} \
          unlinked",
@@ -81,6 +82,7 @@ pub async fn undelete(
         let problem = Problem::from(error);
         if taken { problem.hint("--name gives it another one") } else { problem }
     })?;
+    (api.hooks.deliver_markers)(one.id).await;
     let message = format!("repository {} is back as {new}; its copies are compared with their disks", one.id);
     Ok(Json(Changed { message, changed: true }))
 }

@@ -3,10 +3,13 @@
 use super::fileservers::noting;
 use super::problem::{Answer, Problem, did_you_mean};
 use super::removals::{quarantined, removed_by_id};
-use super::shapes::{Changed, ReplicaShown, RepositoryList, RepositoryRow, RepositoryShown, SetWanted};
+use super::shapes::{
+    Changed, ReplicaShown, RepositoryList, RepositoryRow, RepositoryShown, ScrubRequest, SetWanted,
+};
 use super::state::Api;
+use super::steering;
 use crate::database::pushes::{self, Standing};
-use crate::database::{fileservers, repositories};
+use crate::database::{fileservers, repositories, scrubs};
 use crate::model::amount::counted;
 use crate::model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository, quorum};
 use crate::model::id::{FileserverId, RepositoryId};
@@ -129,11 +132,13 @@ pub async fn shown(api: &Api, mut one: Repository) -> Result<RepositoryShown, Pr
         one = removed;
     }
     let fleet = by_id(api).await?;
+    let scrub_times = scrubs::times(&api.db, one.id).await?;
     let mut replicas: Vec<_> = repositories::replicas_of(&api.db, &[one.id])
         .await?
         .into_iter()
         .filter_map(|replica| {
             let server = fleet.get(&replica.fileserver_id)?;
+            let scrubbed_at = scrub_times.get(&server.id).copied();
             Some(ReplicaShown {
                 fileserver: server.name.clone(),
                 rack: server.rack.clone(),
@@ -143,6 +148,9 @@ pub async fn shown(api: &Api, mut one: Repository) -> Result<RepositoryShown, Pr
                 in_sync: replica.in_sync,
                 checksum: replica.checksum.map(|checksum| checksum.shown()),
                 verified_at: replica.verified_at,
+                scrubbed_at: scrubbed_at.filter(|at| *at != scrubs::REQUESTED),
+                scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
+                corruption: replica.damage,
             })
         })
         .collect();
@@ -227,6 +235,33 @@ pub async fn set_wanted(
         if bears == 0 { "none".to_owned() } else { bears.to_string() },
         if bears == 1 || bears == 0 { "is" } else { "are" },
     );
+    Ok(Json(Changed { message, changed: true }))
+}
+
+/// `POST /api/v1/repositories/{name}/scrub`: schedules a scrub of every replica and returns without waiting.
+///
+/// # Errors
+/// When the repository does not exist or was removed, the scrub goal is not installed, or the database fails.
+pub async fn scrub(
+    State(api): State<Api>,
+    who: Operator,
+    Path(name): Path<String>,
+    Json(request): Json<ScrubRequest>,
+) -> Answer<Changed> {
+    let Repository { id, name, removed_at, .. } = find(&api, &name).await?;
+    if removed_at.is_some() {
+        return Err(Problem::refused(format!("cannot scrub repository {id}: it was removed")));
+    }
+    steering::known(&api, scrubs::GOAL).await?;
+    if request.dry_run {
+        let message = format!("all replicas of {name} would be scrubbed");
+        return Ok(Json(Changed { message, changed: false }));
+    }
+    let db =
+        noting(&api, &who, "repo.scrub", &name, request.reason.as_deref(), serde_json::json!({ "id": id }));
+    let replicas = counted(scrubs::request(&db, id).await?, "replica");
+    (api.hooks.evaluate)(&[scrubs::GOAL.to_owned()]);
+    let message = format!("scrub requested for {replicas} of {name}; `trued why {name}` shows the results");
     Ok(Json(Changed { message, changed: true }))
 }
 

@@ -2,12 +2,14 @@
 
 use super::access;
 use super::described::{Describe, Described};
+use super::problem::Problem;
 use super::state::Api;
 use crate::model::operator::OperatorRole;
 use axum::Router;
-use axum::extract::DefaultBodyLimit;
+use axum::extract::{DefaultBodyLimit, Query, Request};
 use axum::handler::Handler;
-use axum::middleware::{from_fn, from_fn_with_state};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
+use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
 
 /// One route, as people are told of it.
@@ -108,6 +110,7 @@ impl Routes {
     }
 
     fn add(mut self, route: Route, handler: MethodRouter<Api>) -> Self {
+        let handler = handler.route_layer(from_fn(reject_blank_parameters));
         let handler = handler.route_layer(from_fn_with_state(route.needs, access::may));
         self.router = self.router.route(route.path, handler.route_layer(from_fn(access::form::typed)));
         self.all.push(route);
@@ -124,4 +127,21 @@ impl Routes {
     pub fn router(self) -> Router<Api> {
         self.router
     }
+}
+
+/// Rejects blank query parameters, which would otherwise widen a filter to everything.
+async fn reject_blank_parameters(
+    Query(parameters): Query<Vec<(String, String)>>,
+    request: Request,
+    next: Next,
+) -> Result<Response, Problem> {
+    // An empty cursor means the first page, and a reason selects nothing.
+    const MAY_BE_BLANK: [&str; 2] = ["after", "reason"];
+    for (name, value) in &parameters {
+        if value.trim().is_empty() && !MAY_BE_BLANK.contains(&name.as_str()) {
+            let problem = Problem::bad_request(format!("query parameter {name:?} must not be blank"));
+            return Err(problem.hint("give it a value or omit it"));
+        }
+    }
+    Ok(next.run(request).await)
 }

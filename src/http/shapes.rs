@@ -16,7 +16,7 @@ mod work;
 
 pub use changes::{
     AddFileserver, AddPart, Approve, Changed, Enrolled, FinishImport, ImportCopy, ImportPlan, PlanImport,
-    SetIntent, SetUrl, SetWanted, WithdrawPart,
+    ScrubRequest, SetIntent, SetUrl, SetWanted, WithdrawPart,
 };
 pub use work::{
     AttemptList, BacklogIds, CancelAttempt, Chosen, FindingStory, LimitList, LimitRow, Moved, RepairList,
@@ -263,6 +263,12 @@ pub struct ReplicaShown {
     pub checksum: Option<String>,
     /// When it was last compared with its disk.
     pub verified_at: Option<Millis>,
+    /// When its objects were last checked; null if never, or while a requested scrub is pending.
+    pub scrubbed_at: Option<Millis>,
+    /// Whether a requested scrub has yet to complete.
+    pub scrub_pending: bool,
+    /// The corruption that a check found; null once the replica has been rebuilt.
+    pub corruption: Option<String>,
 }
 
 impl ReplicaShown {

@@ -43,6 +43,9 @@ pub type ChangeReferences =
 /// Points HEAD of a repository at a branch, by its full name.
 pub type SetHead = dyn Fn(RepositoryId, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
+/// Delivers a repository's pending removal markers, best effort.
+pub type DeliverMarkers = dyn Fn(RepositoryId) -> BoxFuture<'static, ()> + Send + Sync;
+
 /// Whether a repository has no reference.
 pub type IsEmpty = dyn Fn(RepositoryId) -> BoxFuture<'static, Result<bool, String>> + Send + Sync;
 
@@ -68,6 +71,8 @@ pub struct Hooks {
     pub change_references: Arc<ChangeReferences>,
     /// Points HEAD elsewhere, in the same way.
     pub set_head: Arc<SetHead>,
+    /// Records a removal or undelete on the fileservers. The controller retries failures.
+    pub deliver_markers: Arc<DeliverMarkers>,
     /// Whether a repository may be populated.
     pub is_empty: Arc<IsEmpty>,
     /// Populates a repository that is empty, by the vote of its copies.

@@ -59,6 +59,7 @@ fn fixture_on(scratch: Scratch) -> Fixture {
             change_references: Arc::new(|_, commands, _| {
                 Box::pin(async move { Ok(commands.into_iter().map(|one| (one.name, None)).collect()) })
             }),
+            deliver_markers: Arc::new(|_| Box::pin(async {})),
             set_head: Arc::new(|_, _| Box::pin(async { Ok(()) })),
             is_empty: Arc::new(|_| Box::pin(async { Ok(false) })),
             populate: Arc::new(|_, _, _| Box::pin(async { Ok(()) })),
@@ -273,7 +274,10 @@ async fn a_repository_has_just_the_promised_fields() {
     let (_, shown) = fixture.ask("POST", &finish, Some(Fixture::receipts(&plan, &[7, 7, 7]))).await;
     let keys = |value: &Value| value.as_object().unwrap().keys().cloned().collect::<Vec<_>>().join(" ");
     assert_eq!(keys(&shown), "checksum clone_url id name replicas seats version wanted");
-    assert_eq!(keys(&shown["replicas"][0]), "checksum fileserver in_sync path rack state verified_at");
+    assert_eq!(
+        keys(&shown["replicas"][0]),
+        "checksum corruption fileserver in_sync path rack scrub_pending scrubbed_at state verified_at"
+    );
     let (_, list) = fixture.ask("GET", "/api/v1/fileservers", None).await;
     assert_eq!(keys(&list), "fileservers");
     assert_eq!(keys(&list["fileservers"][0]), "counts disk_free disk_used health intent name rack replicas");

@@ -117,6 +117,7 @@ fn repositories(routes: Routes) -> Routes {
             "Whether it holds just these references",
             compare::compare,
         )
+        .post("/repositories/{name}/scrub", Operator, "Scrubs all replicas now", repositories::scrub)
         .post("/repositories/{name}/remove", Operator, "Removes it; it can be brought back", removals::remove)
         .post("/repositories/{name}/undelete", Operator, "Brings a removed one back", removals::undelete)
         .post("/repositories/{name}/adopt", Operator, "Makes what one copy has definitive", adoptions::adopt)

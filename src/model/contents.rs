@@ -1,5 +1,6 @@
 //! What an agent says of all that its disk holds, for comparing it with SQL and for rebuilding SQL from it.
 
+use super::Millis;
 use super::checksum::Checksum;
 use super::id::RepositoryId;
 use super::wire::Identity;
@@ -12,6 +13,17 @@ pub struct EpochsAnswer {
     pub repair: i64,
     /// Pushes of this epoch or lower are refused.
     pub push: i64,
+}
+
+/// The latest removal or undelete of a repository. Stored next to each replica so that it survives database loss.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub struct RemovalMarker {
+    /// False after an undelete.
+    pub removed: bool,
+    /// Time of the change by the database clock. The newest marker wins.
+    pub changed_at: Millis,
+    /// The repository's version at that time.
+    pub version: i64,
 }
 
 /// One copy as it lies on a disk.
@@ -29,6 +41,8 @@ pub struct Held {
     pub bytes: i64,
     /// The epochs that were seen of it.
     pub epochs: EpochsAnswer,
+    /// The removal marker, if the repository was ever removed.
+    pub removal: Option<RemovalMarker>,
 }
 
 /// A page of all copies, in the order of their repositories.

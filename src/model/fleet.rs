@@ -198,3 +198,17 @@ pub struct Replica {
     /// In state creating: where it is copied from, so that it goes on from there.
     pub copied_from: Option<FileserverId>,
 }
+
+impl Replica {
+    /// Whether the replica serves reads and has the authoritative refs of `repository`.
+    ///
+    /// The two rows come from separate queries. If a push committed between them, the replica has a
+    /// newer version and the checksums are not comparable.
+    #[must_use]
+    pub fn is_authoritative(&self, repository: &Repository) -> bool {
+        matches!(self.state, ReplicaState::Live | ReplicaState::Leaving)
+            && self.in_sync
+            && self.checksum.is_some()
+            && (self.checksum == repository.checksum || self.version > Some(repository.version))
+    }
+}

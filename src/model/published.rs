@@ -39,8 +39,17 @@ pub const PUBLISHED: [&str; 31] = [
 ];
 
 /// What they may not: keys, passwords, and the migrations' own notes.
-pub const PRIVATE: [&str; 8] =
-    ["_sqlx_migrations", "fleet", "former_names", "goals_role", "logins", "parts", "repair_texts", "tokens"];
+pub const PRIVATE: [&str; 9] = [
+    "_sqlx_migrations",
+    "fleet",
+    "former_names",
+    "goals_role",
+    "logins",
+    "parts",
+    "removal_markers",
+    "repair_texts",
+    "tokens",
+];
 
 /// Views for dashboards, whose columns are promised: `docs/reference/views.md`. Their role reads these and nothing else.
 pub const DASHBOARDS: [&str; 6] = [

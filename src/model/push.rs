@@ -6,6 +6,7 @@
 //! without seats, the fence or the comparison with the base, pushes that were acknowledged are lost.
 
 mod decide;
+mod default_branch;
 mod listing;
 mod settle;
 mod tally;
@@ -13,6 +14,7 @@ mod voters;
 
 pub use super::fleet::quorum;
 pub use decide::{Decided, Decision, Reason, Rules, decide};
+pub use default_branch::{INITIAL_HEAD, first_branch_head};
 pub use listing::{Listing, Unreadable};
 pub use settle::{Fenced, Open, Settled, Unsettled, settle};
 pub use tally::{Ballot, Tally, Verdict, tally};

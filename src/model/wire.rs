@@ -12,6 +12,7 @@
 //! | `POST /v1/repositories/{id}/verify` (body [`ChecksumRequest`]) | verify | lines of [`Line`]`<`[`VerifyAnswer`]`>` |
 //! | `POST /v1/repositories/{id}/scrub` (body [`ChecksumRequest`]) | verify | lines of [`Line`]`<`[`VerifyAnswer`]`>` |
 //! | `POST /v1/repositories/{id}/repack` | repair | lines of [`Line`]`<`[`RepackAnswer`]`>` |
+//! | `POST /v1/repositories/{id}/salvage` (body [`SalvageRequest`]) | repair | lines of [`Line`]`<`[`CopyAnswer`]`>` |
 //! | `POST /v1/repositories/{id}/resync` (body [`ResyncRequest`]) | repair, with source | lines of [`Line`]`<`[`CopyAnswer`]`>` |
 //! | `POST /v1/repositories/{id}/replicate` (body [`ReplicateRequest`]) | repair, with source | lines of [`Line`]`<`[`CopyAnswer`]`>` |
 //! | `POST /v1/repositories/{id}/quarantine` (body [`QuarantineRequest`]) | repair | [`QuarantineAnswer`] |
@@ -20,6 +21,7 @@
 //! | `PUT /v1/repositories/{id}/import/pack?object_format=F` (body: a pack; none sent for an empty repository) | import | [`PackAnswer`] |
 //! | `POST /v1/repositories/{id}/import` (body [`ImportRequest`]) | import | [`ImportAnswer`] |
 //! | `GET /v1/repositories/{id}/epochs` | observe | [`EpochsAnswer`](super::contents::EpochsAnswer) |
+//! | `PUT /v1/repositories/{id}/removal` (body [`RemovalMarker`](super::contents::RemovalMarker)) | configure | 204 |
 //! | `PUT /v1/repositories/{id}/identity` (body [`Identity`]) | repair | 204 |
 //! | `GET /v1/contents?after=ID&limit=N` | observe | [`ContentsPage`](super::contents::ContentsPage) |
 //! | `POST /v1/repositories/{id}/pushes` (body [`IngestRequest`](push::IngestRequest)) | push | [`IngestAnswer`](push::IngestAnswer) |
@@ -33,7 +35,8 @@
 //! | `POST /v1/repositories/{id}/hold` | read | [`Manifest`] |
 //! | `GET /v1/repositories/{id}/files/{path}` with `Range` | read | bytes of one file of the manifest |
 //! | `DELETE /v1/repositories/{id}/hold/{hold}`, with `?damaged=true` if what came was | read | 204 |
-//! | `GET /v1/repositories/{id}/git/info/refs?service=git-upload-pack`, `POST …/git/git-upload-pack` | read | Git's smart HTTP |
+//! | `GET /v1/repositories/{id}/git/info/refs?service=git-upload-pack`, `POST …/git/git-upload-pack`, `POST …/git/git-upload-archive` | read | Git's smart HTTP, or [`read::Frame`]s |
+//! | `POST /v1/repositories/{id}/read-failures` | read | [`read::FailureReport`] → nothing |
 //!
 //! **References** as text: first `HEAD <oid>` or `HEAD ref:<target>`, then a line each,
 //! `<oid> <name>` or `ref:<target> <name>`, sorted by name's bytes, `\n` after each. Names are raw bytes.
@@ -324,8 +327,27 @@ pub struct ResyncRequest {
     pub fence: Option<i64>,
     /// Bytes per second; 0: unlimited.
     pub bytes_per_second: i64,
-    /// What SQL holds definitive, if it is known: what the copy ends with is compared by the caller.
+    /// Whether to quarantine the replica and copy it in full instead of updating it in place.
     pub rebuild: bool,
+    /// Checks connectivity only down to the replica's current refs. Set for catch-up passes, which
+    /// follow a full check in the same attempt.
+    #[serde(default)]
+    pub incremental: bool,
+}
+
+/// Rebuilds a replica from the valid objects of several corrupt replicas.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct SalvageRequest {
+    /// The repository and its version in the database.
+    pub identity: Identity,
+    /// The authoritative checksum, which the result must match.
+    pub checksum: Checksum,
+    /// Pushes of this epoch or lower are rejected from now on.
+    pub fence: i64,
+    /// Download limit for all sources together; 0 means unlimited.
+    pub bytes_per_second: i64,
+    /// One signed repair grant per other replica, naming that replica as its source.
+    pub source_grants: Vec<String>,
 }
 
 /// Make a first copy of what the source has. The source stands in the grant.

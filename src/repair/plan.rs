@@ -20,6 +20,9 @@ mod exec;
 /// has one would leave it as it is, and be made again and again.
 const WANTS_NEW_RACK: &str = "racks-differ";
 
+/// Salvage downloads every replica, so it is not planned for a finding that has already failed this many times.
+const MAX_SALVAGE_TRIES: i32 = 3;
+
 /// The plan for a finding, with no choice left open.
 ///
 /// # Errors
@@ -74,6 +77,8 @@ pub fn plan_under(
         | Step::Purge
         | Step::Settle
         | Step::Exec => None,
+        // A resync without a source is a salvage.
+        Step::Resync if planner.needs_salvage() && finding.tries < MAX_SALVAGE_TRIES => None,
         Step::Resync | Step::Replicate | Step::Move => Some(planner.source(destination)?),
     };
     Ok(planner.exact(source, destination))
@@ -186,7 +191,7 @@ impl Planner<'_> {
         }
     }
 
-    /// The replica to copy from: definitive, on a fileserver that answers, least loaded; one that the goal names
+    /// The replica to copy from: definitive, on a fileserver that answers, least used as a source; one that the goal names
     /// comes first, one that should get no new long reads comes last. One that was never verified, or was seen to be
     /// bad since, is asked only where there is no other.
     fn source(&self, destination: FileserverId) -> Result<FileserverId, Deferral> {
@@ -204,15 +209,31 @@ impl Planner<'_> {
         if able.iter().any(|one| self.is_verified(one.id)) {
             able.retain(|one| self.is_verified(one.id));
         }
-        let barred = able.iter().find_map(|one| self.pressure.barred(one.id));
-        able.retain(|one| self.pressure.barred(one.id).is_none());
         // A copy that was begun goes on from what arrived: files of another source are other files.
         let begun = self.repository.on(destination).and_then(|replica| replica.copied_from);
         let hint = self.finding.hints.source_id.or(begun);
+        let usage = |id| self.fleet.recent_sources.get(id).saturating_add(self.pressure.sending(id));
+        // An evacuating fileserver is a candidate for every transfer and never a destination, so it has free slots
+        // when the others do not. Wait for them rather than give it more than its share.
+        let fair_share = able.iter().filter(|one| one.intent == Intent::Serve).map(|one| usage(one.id)).max();
+        if let Some(share) = fair_share.filter(|_| self.finding.lane != Lane::Last) {
+            able.retain(|one| {
+                one.intent != Intent::Evacuate || hint == Some(one.id) || usage(one.id) <= share
+            });
+        }
+        let barred = able.iter().find_map(|one| self.pressure.barred(one.id));
+        able.retain(|one| self.pressure.barred(one.id).is_none());
         able.into_iter()
             .min_by_key(|one| {
                 let unasked = hint != Some(one.id);
-                (unasked, one.intent == Intent::Quiesce, self.pressure.busy(one.id), one.load, one.id)
+                (
+                    unasked,
+                    one.intent == Intent::Quiesce,
+                    usage(one.id),
+                    self.pressure.busy(one.id),
+                    one.load,
+                    one.id,
+                )
             })
             .map(|one| one.id)
             .ok_or_else(|| barred.unwrap_or(Deferral::NoSource))
@@ -224,10 +245,27 @@ impl Planner<'_> {
         self.repository.on(on).is_some_and(|replica| replica.verified_at.is_some())
     }
 
+    /// Whether no replica is healthy, even on an offline fileserver, and at least one is corrupt. A corrupt replica has
+    /// no recorded checksum and may still have the authoritative refs; a diverged replica does not.
+    fn needs_salvage(&self) -> bool {
+        let RepositoryView { repository, replicas, .. } = self.repository;
+        repository.checksum.is_some()
+            && !replicas.iter().any(|replica| self.repository.is_definitive(replica))
+            && replicas.iter().any(|replica| {
+                matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
+                    && !replica.in_sync
+                    && replica.checksum.is_none()
+            })
+    }
+
     /// Why there is no source: those that are good do not answer, or there is none, and only a person can help.
     fn no_source(&self) -> Deferral {
         let good = |replica| self.repository.is_definitive(replica);
         if self.repository.repository.checksum.is_none() || self.repository.replicas.iter().any(good) {
+            return Deferral::NoSource;
+        }
+        if self.repair.step != Step::Resync && self.needs_salvage() {
+            // Only the resync can determine whether the repository is recoverable.
             return Deferral::NoSource;
         }
         let reason = "unrecoverable here: no copy anywhere has the definitive checksum; nothing is removed";

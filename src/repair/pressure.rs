@@ -17,6 +17,11 @@ pub trait Pressure {
     /// Attempts that a fileserver takes part in, of any repair.
     fn busy(&self, id: FileserverId) -> u32;
 
+    /// Live attempts, including this round's, that use a fileserver as their source.
+    fn sending(&self, _id: FileserverId) -> u32 {
+        0
+    }
+
     /// Why a fileserver may not take part in one more attempt of this repair; `None`: it may.
     fn barred(&self, id: FileserverId) -> Option<Deferral>;
 

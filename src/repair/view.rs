@@ -19,6 +19,8 @@ pub struct FleetView {
     pub arriving: PerId<FileserverId, i64>,
     /// Bytes about to leave each fileserver: copies that no longer count, and those that live attempts move away.
     pub leaving: PerId<FileserverId, i64>,
+    /// Attempts that recently used each fileserver as their source; older attempts count less.
+    pub recent_sources: PerId<FileserverId, u32>,
     /// Largest share of a disk that may be filled, in hundredths.
     pub fill_limit: i64,
 }
@@ -82,10 +84,7 @@ impl RepositoryView {
     /// Whether a replica can be copied from: it has the definitive checksum, and reads.
     #[must_use]
     pub fn is_definitive(&self, replica: &Replica) -> bool {
-        replica.in_sync
-            && replica.checksum.is_some()
-            && replica.checksum == self.repository.checksum
-            && matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
+        replica.is_authoritative(&self.repository)
     }
 }
 

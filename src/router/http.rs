@@ -5,6 +5,7 @@
 
 pub mod answers;
 pub mod body;
+mod lfs;
 mod push;
 
 use super::Settings;
@@ -12,12 +13,13 @@ use super::authorize::{Access, Authorizer, Credentials, Subject, Verdict};
 use super::create::Creator;
 use super::names::{Asked, Names, Service, SqlAway, What};
 use super::push::{Pushed, Pushing};
-use super::reads::{ReadError, Reads};
+use super::reads::{ReadError, Reads, Remainder};
 use super::replay::{KEPT, Replay, Room};
 use crate::body::Due;
 use crate::clients::{self, Bounds};
 use crate::database::routing::Route;
 use crate::fleet::GitRead;
+use crate::model::wire::read::ReadService;
 use crate::shutdown::Shutdown;
 use crate::telemetry::metrics::router::RouterMetrics;
 use crate::tls::Certificate;
@@ -58,7 +60,7 @@ pub async fn serve(
     tasks: Shutdown,
 ) {
     let connections = front.settings.requests * CONNECTIONS;
-    let bounds = Bounds { connections, gone_after: front.settings.gone_after };
+    let bounds = Bounds { connections, gone_after: front.settings.send_timeout };
     let routes = Router::new().fallback(handle).with_state(front);
     clients::serve(listener, certificate, bounds, routes, tasks).await;
 }
@@ -200,13 +202,17 @@ impl Front {
         answer
     }
 
+    fn git_read(&self, service: ReadService, headers: &HeaderMap, gzip: bool) -> GitRead {
+        let (filters, hidden_refs) = (self.settings.filters.clone(), self.settings.hidden_refs.clone());
+        GitRead { service, hidden_refs, protocol: protocol(headers), filters, gzip }
+    }
+
     async fn advertise(&self, admitted: Admitted, headers: &HeaderMap) -> Response {
-        let ask =
-            GitRead { protocol: protocol(headers), filters: self.settings.filters.clone(), gzip: false };
+        let ask = self.git_read(ReadService::UploadPack, headers, false);
         self.serve(admitted, &ask, None, Kind::Advertisement).await
     }
 
-    async fn fetch(&self, admitted: Admitted, request: Request) -> Response {
+    async fn fetch(&self, admitted: Admitted, service: ReadService, request: Request) -> Response {
         let (parts, body) = request.into_parts();
         let is = |name: HeaderName, known: &[&str]| {
             parts
@@ -215,7 +221,7 @@ impl Front {
                 .and_then(|value| value.to_str().ok())
                 .is_some_and(|one| known.contains(&one))
         };
-        if !is(header::CONTENT_TYPE, &["application/x-git-upload-pack-request"]) {
+        if !is(header::CONTENT_TYPE, &[service.request_type()]) {
             return answers::bad_request("this is not a request of git's");
         }
         let gzip = is(header::CONTENT_ENCODING, &["gzip", "x-gzip"]);
@@ -231,11 +237,10 @@ impl Front {
         };
         if replay.is_probe() {
             Counted::new(Arc::clone(&self.metrics), admitted.permit).end("served");
-            return answers::git(Kind::Result, Body::empty());
+            return answers::git(Kind::Result(service), Body::empty());
         }
-        let filters = self.settings.filters.clone();
-        let ask = GitRead { protocol: protocol(&parts.headers), filters, gzip };
-        self.serve(admitted, &ask, Some(replay), Kind::Result).await
+        let ask = self.git_read(service, &parts.headers, gzip);
+        self.serve(admitted, &ask, Some(replay), Kind::Result(service)).await
     }
 
     async fn serve(&self, admitted: Admitted, ask: &GitRead, replay: Option<Replay>, kind: Kind) -> Response {
@@ -245,7 +250,7 @@ impl Front {
         match self.reads.begin(&asked, route, ask, replay).await {
             Ok(begun) => {
                 self.metrics.first_byte(since.elapsed());
-                if begun.tries > 1 {
+                if begun.tries > 1 && !matches!(begun.rest, Remainder::Failed(_)) {
                     self.metrics.saved();
                 }
                 answers::git(kind, body::of(begun, counted))
@@ -282,6 +287,9 @@ impl Front {
 
 /// Answers one request.
 pub async fn handle(State(front): State<Arc<Front>>, request: Request) -> Response {
+    if lfs::is_lfs_path(request.uri().path()) {
+        return lfs::unsupported(request.into_body()).await;
+    }
     let uri = request.uri();
     let Some(asked) = Asked::read(uri.path(), uri.query()) else {
         return front.refused(Access::Read, answers::not_found());
@@ -297,10 +305,12 @@ pub async fn handle(State(front): State<Arc<Front>>, request: Request) -> Respon
             return answers::forbidden("only git's smart HTTP is spoken here: git 1.6.6 of 2010 or newer");
         }
     };
-    if request.method() != method {
+    // axum removes the body from the response to a HEAD request.
+    let requested = if request.method() == Method::HEAD { Method::GET } else { request.method().clone() };
+    if requested != method {
         return answers::method_not_allowed(&method);
     }
-    let access = if service == Service::UploadPack { Access::Read } else { Access::Write };
+    let access = if service == Service::ReceivePack { Access::Write } else { Access::Read };
     let what = asked.what;
     let admitted = match front.admit(asked, access, headers).await {
         Ok(admitted) => admitted,
@@ -313,9 +323,17 @@ pub async fn handle(State(front): State<Arc<Front>>, request: Request) -> Respon
             return answers::unavailable(&why, 5);
         }
     };
+    // Access was checked against the current name, so the client may learn it. Git follows redirects only on its
+    // first request; later requests to a former name are served in place.
+    if matches!(what, What::Advertisement(_)) && admitted.asked.uses_former_name(&admitted.route) {
+        return answers::renamed(request.uri(), &admitted.route.name);
+    }
     match what {
         _ if access == Access::Write => front.push(admitted, request).await,
-        What::Request(_) => front.fetch(admitted, request).await,
+        What::Request(Service::UploadArchive) => {
+            front.fetch(admitted, ReadService::UploadArchive, request).await
+        }
+        What::Request(_) => front.fetch(admitted, ReadService::UploadPack, request).await,
         What::Advertisement(_) | What::Dumb => front.advertise(admitted, request.headers()).await,
     }
 }

@@ -28,6 +28,8 @@ const ON_THE_WAY: Duration = Duration::from_secs(10);
 pub enum Service {
     /// Reads.
     UploadPack,
+    /// `git archive --remote`. Clients discover it through the upload-pack advertisement.
+    UploadArchive,
     /// Pushes.
     ReceivePack,
 }
@@ -37,7 +39,7 @@ pub enum Service {
 pub enum What {
     /// `GET …/info/refs?service=…`
     Advertisement(Service),
-    /// `POST …/git-upload-pack` or `…/git-receive-pack`
+    /// `POST …/git-upload-pack`, `…/git-upload-archive` or `…/git-receive-pack`
     Request(Service),
     /// Files, as clients from before 2010 read them.
     Dumb,
@@ -67,6 +69,8 @@ impl Asked {
             (name, service)
         } else if let Some(name) = path.strip_suffix("/git-upload-pack") {
             (name, What::Request(Service::UploadPack))
+        } else if let Some(name) = path.strip_suffix("/git-upload-archive") {
+            (name, What::Request(Service::UploadArchive))
         } else if let Some(name) = path.strip_suffix("/git-receive-pack") {
             (name, What::Request(Service::ReceivePack))
         } else if let Some(name) = path.strip_suffix("/HEAD") {
@@ -76,6 +80,12 @@ impl Asked {
         };
         let name = percent_decode_str(name).decode_utf8().ok()?;
         is_plausible(&name).then(|| Self { name: name.into_owned(), what })
+    }
+
+    /// Whether the request addresses `route` by a name that the repository no longer has.
+    #[must_use]
+    pub fn uses_former_name(&self, route: &Route) -> bool {
+        route.name != self.name && route.name != self.bare()
     }
 
     /// The name without `.git`, which it is known by if not by itself.
@@ -165,8 +175,8 @@ impl Names {
 
     /// A connection that ended is no database that is away: another one is asked.
     async fn ask(&self, asked: &Asked) -> database::Result<Option<Route>> {
-        match routing::by_name(&self.db, &asked.name, asked.bare()).await {
-            Err(error) if error.is_cut_off() => routing::by_name(&self.db, &asked.name, asked.bare()).await,
+        match routing::resolve(&self.db, &asked.name, asked.bare()).await {
+            Err(error) if error.is_cut_off() => routing::resolve(&self.db, &asked.name, asked.bare()).await,
             result => result,
         }
     }
@@ -209,7 +219,8 @@ impl Names {
             tracing::info!("the database is back: reads go by its rows again");
         }
         self.metrics.without_sql(false);
-        match &found {
+        // The cache is invalidated by current name, so an entry under a former name would go stale.
+        match found.as_ref().filter(|route| !asked.uses_former_name(route)) {
             Some(route) => state.remembered.put(&asked.name, route, at),
             None => state.remembered.forget(asked.bare(), Instant::now()),
         }

@@ -17,6 +17,7 @@ use crate::database::{self, Database, repairs, repositories};
 use crate::fleet::Agents;
 use crate::model::chance::Chance;
 use crate::model::checksum::ChecksumKey;
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
 use crate::queue::Nudge;
 use crate::repair::{Repair, library};
@@ -56,6 +57,8 @@ const AWAY: &str = "the database is away: nobody can push now";
 pub struct Settings {
     /// References that no client's push may change: names, or beginnings that end in `*`.
     pub protected: Vec<String>,
+    /// Refs that are not advertised to clients and that clients cannot update.
+    pub hidden_refs: HiddenRefs,
     /// Largest pack in bytes; 0: no bound.
     pub largest: u64,
     /// Most references that one push may change.
@@ -84,6 +87,7 @@ impl Default for Settings {
     fn default() -> Self {
         Self {
             protected: Vec::new(),
+            hidden_refs: HiddenRefs::default(),
             largest: 10 << 30,
             references: 100_000,
             line: Duration::from_secs(30),

@@ -1,29 +1,40 @@
-//! A read: one copy after the other until the first byte, then that one's bytes.
+//! Routes a read: tries replicas in turn until one responds, then streams that response.
 //!
-//! Tries after a fileserver's trouble draw on the process's budget of retries, and all on the request's deadline. What a
-//! failure says of a fileserver goes to its view. After the first byte nothing is tried again: a stream that breaks then ends
-//! the connection, which git shows as an error.
+//! A fileserver failure counts toward marking the fileserver offline, and the retry spends retry budget. A git failure
+//! does neither, because the request may have caused it; see [`super::diagnosis`]. No retry follows the first byte
+//! sent to the client.
 
 use super::Settings;
 use super::choose::{self, Taste};
 use super::detector::Ended;
-use super::hold::{self, Held};
+use super::diagnosis::{Failures, SuspectReplicas};
+use super::hold::{self, Buffered};
 use super::names::{Asked, Names};
 use super::replay::Replay;
 use super::views::{Trying, Views};
 use crate::database::routing::{Place, Route};
-use crate::fleet::{Agents, Blocks, CallError, Class, GitRead};
+use crate::fleet::{Agents, CallError, Class, Frames, GitRead};
 use crate::model::chance::Chance;
 use crate::model::id::RepositoryId;
 use crate::model::wire::RefusalCode;
+use crate::model::wire::read::{FailureKind, Frame, GitFailure};
 use crate::telemetry::metrics::router::RouterMetrics;
 use bytes::Bytes;
+use futures::StreamExt as _;
+use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Between two rounds over all copies, about.
+/// Pause after the first round over all replicas. It doubles after each round.
 const PAUSE: Duration = Duration::from_millis(250);
+/// Maximum number of tries for one request, over all replicas and rounds.
+pub const MAX_TRIES: u32 = 16;
+/// Maximum size in bytes of a request that fits in socket buffers. A larger request can stall or break the connection
+/// to a healthy agent, so its transport errors do not count against the fileserver.
+const SMALL_REQUEST: usize = 64 * 1024;
+/// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares a pack.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
 /// What reads are made with.
 #[derive(Debug)]
@@ -34,6 +45,8 @@ pub struct Reads {
     pub agents: Agents,
     /// What is thought of fileservers.
     pub views: Arc<Views>,
+    /// Replicas to try last.
+    pub suspects: Arc<SuspectReplicas>,
     /// Looks repositories up again between rounds.
     pub names: Arc<Names>,
     /// What is counted.
@@ -61,96 +74,121 @@ pub enum ReadError {
 pub struct Begun {
     /// Its first bytes.
     pub head: Vec<Bytes>,
-    /// What follows; none: that was all.
-    pub rest: Option<Following>,
+    /// The remainder of the response.
+    pub rest: Remainder,
     /// How many copies were tried.
     pub tries: u32,
 }
 
-/// The rest of an answer, and the fileserver that it comes from.
-pub struct Following {
-    /// The blocks.
-    pub blocks: Blocks,
-    /// Told how it ends.
-    pub trying: Trying,
+/// The part of a response that follows its buffered start.
+#[derive(Debug)]
+pub enum Remainder {
+    /// Git succeeded, and all its output is buffered.
+    Complete,
+    /// Git failed on every replica tried. The buffered output contains git's reason.
+    Failed(FailureKind),
+    /// Git is still running.
+    Streaming(Box<ResponseStream>),
 }
 
-impl std::fmt::Debug for Following {
+/// A response that is committed to one replica.
+pub struct ResponseStream {
+    frames: Frames,
+    trying: Trying,
+    small_request: bool,
+    id: RepositoryId,
+    place: Place,
+    /// Failures on the replicas tried earlier. They are diagnosed when git exits on this replica.
+    failures: Failures,
+    suspects: Arc<SuspectReplicas>,
+}
+
+impl std::fmt::Debug for ResponseStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("Following").field("trying", &self.trying).finish_non_exhaustive()
+        f.debug_struct("ResponseStream").field("trying", &self.trying).finish_non_exhaustive()
     }
 }
 
-/// What one try brought.
-enum Tried {
-    Begun(Begun),
-    /// This copy does not have what is wanted: git's answer, if all others say the same.
-    Lacks(Begun),
-    Failed(CallError),
+impl ResponseStream {
+    /// Returns the next block, or `None` when git has exited successfully.
+    ///
+    /// # Errors
+    /// If git fails, the connection to the agent breaks, or no data arrives for 90 seconds.
+    pub async fn next_block(&mut self) -> io::Result<Option<Bytes>> {
+        match tokio::time::timeout(IDLE_TIMEOUT, self.frames.next()).await {
+            Ok(Some(Ok(Frame::Data(block)))) => Ok(Some(block)),
+            Ok(Some(Ok(Frame::Exit(result)))) => {
+                if let Err(failure) = &result {
+                    self.failures.push(&self.place, failure.clone());
+                }
+                self.suspects.diagnose(self.id, &self.failures, result.is_ok());
+                result.map(|()| None).map_err(|failure| io::Error::other(failure.reason))
+            }
+            Ok(Some(Err(error))) => {
+                if self.small_request {
+                    self.trying.broke();
+                }
+                Err(io::Error::other(error))
+            }
+            Ok(None) | Err(_) => {
+                Err(io::Error::other(format!("{} stopped sending data", self.place.end.name)))
+            }
+        }
+    }
+}
+
+/// The result of one try.
+enum TryOutcome {
+    Served(Vec<Bytes>),
+    Streaming(Vec<Bytes>, Box<ResponseStream>),
+    GitFailed(Vec<Bytes>, GitFailure),
+    /// A timeout or transport error that the request may have caused.
+    Inconclusive,
+    CallFailed(CallError),
+}
+
+/// The state of a request across rounds.
+struct PendingRead<'a> {
+    ask: &'a GitRead,
+    replay: Option<Replay>,
+    deadline: Instant,
+    tries: u32,
+}
+
+impl PendingRead<'_> {
+    fn may_try_at(&self, time: Instant) -> bool {
+        self.tries < MAX_TRIES && time < self.deadline
+    }
 }
 
 impl Reads {
-    /// Begins a read. `replay`: the client's words; none: it asks for the advertisement.
+    /// Starts a read. `replay` is the request body, or `None` for the advertisement.
     ///
     /// # Errors
     /// As [`ReadError`].
     pub async fn begin(
         &self,
         asked: &Asked,
-        route: Arc<Route>,
+        mut route: Arc<Route>,
         ask: &GitRead,
-        mut replay: Option<Replay>,
+        replay: Option<Replay>,
     ) -> Result<Begun, ReadError> {
         self.agents.budget().earn();
-        let deadline = Instant::now() + self.settings.deadline;
-        let (mut route, mut tries, mut lacking) = (route, 0, None);
+        let mut read =
+            PendingRead { ask, replay, deadline: Instant::now() + self.settings.deadline, tries: 0 };
+        let mut backoff = PAUSE;
         loop {
-            // Going on from a copy that lacks something is free: else one such copy, or one client who asks for what is
-            // nowhere, would spend what all reads need when a fileserver dies.
-            let (mut again, mut is_retry) = (false, tries > 0);
-            let places = self.order(&route);
-            for (place, left) in places.iter().zip((0..places.len()).rev()) {
-                if std::mem::take(&mut is_retry) && !self.agents.budget().take() {
-                    return Err(ReadError::Spent);
-                }
-                let last = left == 0 || replay.as_ref().is_some_and(Replay::is_streamed);
-                let body = match &mut replay {
-                    None => None,
-                    Some(replay) => match replay.body() {
-                        // It was too large to be kept, and is gone with the copy that had it.
-                        None => return lacking.ok_or(ReadError::NoCopy),
-                        body => body,
-                    },
-                };
-                tries += 1;
-                let until = self.until(deadline, last);
-                match self.attempt(route.id, place, ask, body, until).await {
-                    Tried::Begun(begun) => return Ok(Begun { tries, ..begun }),
-                    Tried::Lacks(begun) => lacking = Some(Begun { tries, ..begun }),
-                    Tried::Failed(error) => {
-                        if error.class() == Class::GiveUp {
-                            return Err(give_up(error));
-                        }
-                        again |= error.class() == Class::Again;
-                        is_retry = error.class() == Class::Again || error.is_the_fileservers();
-                        tracing::debug!(
-                            repository.id = route.id.0,
-                            fileserver.name = place.end.name,
-                            error = &error as &dyn std::error::Error,
-                            "a copy could not be read"
-                        );
-                    }
-                }
+            if let Some((head, rest)) = self.round(&route, &mut read).await? {
+                return Ok(Begun { head, rest, tries: read.tries });
             }
-            if let Some(lacking) = lacking {
-                return Ok(lacking);
-            }
-            let pause = self.chance.around(PAUSE);
-            if !(again || places.is_empty()) || Instant::now() + pause >= deadline {
-                tracing::warn!(repository.id = route.id.0, tries, "no copy could be read");
-                return Err(ReadError::NoCopy);
+            let pause = self.chance.around(backoff);
+            if !read.may_try_at(Instant::now() + pause) {
+                return Err(no_replica(route.id, read.tries));
             }
             tokio::time::sleep(pause).await;
+            if read.tries > 0 {
+                backoff *= 2;
+            }
             // Another copy may be in sync by now, or an address be another.
             match self.names.find(asked).await {
                 Ok(Some(found)) => route = found,
@@ -160,11 +198,75 @@ impl Reads {
         }
     }
 
+    /// Tries each replica at most once. Returns `None` if another round may succeed.
+    async fn round(
+        &self,
+        route: &Route,
+        read: &mut PendingRead<'_>,
+    ) -> Result<Option<(Vec<Bytes>, Remainder)>, ReadError> {
+        let places = self.order(route);
+        let (mut failures, mut rejection) = (Failures::default(), None);
+        let (mut again, mut is_retry) = (places.is_empty(), read.tries > 0);
+        for (index, place) in places.iter().enumerate() {
+            let now = Instant::now();
+            // Two replicas can have the same corruption, so a third is tried too, unless it is offline.
+            if !read.may_try_at(now)
+                || (failures.are_shared() && !self.views.seen(place.fileserver, now).may_try)
+            {
+                break;
+            }
+            let last = index + 1 == places.len() || read.replay.as_ref().is_some_and(Replay::is_streamed);
+            let body = read.replay.as_mut().map(Replay::body);
+            if matches!(body, Some(None)) {
+                // The request was too large to buffer, and the previous try consumed it.
+                again = false;
+                break;
+            }
+            if std::mem::take(&mut is_retry) && rejection.is_none() && !self.agents.budget().take() {
+                return Err(ReadError::Spent);
+            }
+            read.tries += 1;
+            let until = self.until(read.deadline, last && !failures.are_shared());
+            match self.attempt(route.id, place, read.ask, body.flatten(), until).await {
+                TryOutcome::Served(head) => {
+                    self.suspects.diagnose(route.id, &failures, true);
+                    return Ok(Some((head, Remainder::Complete)));
+                }
+                TryOutcome::Streaming(head, mut stream) => {
+                    stream.failures = failures;
+                    return Ok(Some((head, Remainder::Streaming(stream))));
+                }
+                TryOutcome::GitFailed(head, failure) => match failure.kind {
+                    FailureKind::BadBody => return Err(ReadError::Wrong(failure.reason)),
+                    FailureKind::InvalidRequest => return Ok(Some((head, Remainder::Failed(failure.kind)))),
+                    kind => {
+                        // An advertisement has no client input to reject.
+                        rejection = read.replay.is_some().then_some((head, Remainder::Failed(kind)));
+                        failures.push(place, failure);
+                    }
+                },
+                TryOutcome::Inconclusive => {}
+                TryOutcome::CallFailed(error) if error.class() == Class::GiveUp => {
+                    return Err(give_up(error));
+                }
+                TryOutcome::CallFailed(error) => {
+                    again |= error.class() == Class::Again;
+                    is_retry = error.class() == Class::Again || error.is_the_fileservers();
+                }
+            }
+        }
+        self.suspects.diagnose(route.id, &failures, false);
+        if rejection.is_some() || again { Ok(rejection) } else { Err(no_replica(route.id, read.tries)) }
+    }
+
     /// Copies in the order in which they are tried.
     fn order(&self, route: &Route) -> Vec<Place> {
         let now = Instant::now();
         let taste = Taste { rack: &self.settings.rack, overload: self.settings.overload };
-        let order = choose::order(&route.copies, |id| self.views.seen(id, now), taste, &self.chance);
+        let mut order = choose::order(&route.copies, |id| self.views.seen(id, now), taste, &self.chance);
+        order.good.sort_by_cached_key(|at| {
+            route.copies.get(*at).is_some_and(|place| self.suspects.contains(route.id, place.fileserver, now))
+        });
         order.good.iter().chain(&order.resort).filter_map(|at| route.copies.get(*at).cloned()).collect()
     }
 
@@ -180,35 +282,62 @@ impl Reads {
         ask: &GitRead,
         body: Option<reqwest::Body>,
         until: Instant,
-    ) -> Tried {
+    ) -> TryOutcome {
         let mut trying = self.views.begin(place.fileserver, &place.end);
-        // A client that breaks off what it streams, or is slow, looks like a fileserver that does not answer.
-        let streamed = body.as_ref().is_some_and(|body| body.as_bytes().is_none());
+        let small_request = body
+            .as_ref()
+            .is_none_or(|body| body.as_bytes().is_some_and(|bytes| bytes.len() <= SMALL_REQUEST));
         let within = until.saturating_duration_since(Instant::now());
-        let tried = async {
-            let blocks = self.agents.read_git(&place.end, id, ask, body, within).await?;
-            hold::hold(blocks, &place.end.name, until).await
+        let buffered = async {
+            let frames = self.agents.read_git(&place.end, id, ask, body, within).await?;
+            hold::hold(frames, until).await
         };
-        match tried.await {
-            Ok(Held { begun, rest }) => {
+        match buffered.await {
+            Ok(Buffered::Exited(head, Ok(()))) => {
+                self.metrics.tried("begun");
                 trying.end(Ended::Well);
-                let lacks = hold::lacks_what_is_wanted(&begun);
-                self.metrics.tried(if lacks { "not-our-ref" } else { "begun" });
-                let rest = rest.map(|blocks| Following { blocks, trying });
-                let begun = Begun { head: begun, rest, tries: 0 };
-                if lacks { Tried::Lacks(begun) } else { Tried::Begun(begun) }
+                TryOutcome::Served(head)
+            }
+            Ok(Buffered::Streaming(head, frames)) => {
+                self.metrics.tried("begun");
+                trying.end(Ended::Well);
+                let (place, failures, suspects) =
+                    (place.clone(), Failures::default(), Arc::clone(&self.suspects));
+                let stream = ResponseStream { frames, trying, small_request, id, place, failures, suspects };
+                TryOutcome::Streaming(head, Box::new(stream))
+            }
+            Ok(Buffered::Exited(head, Err(failure))) => {
+                self.metrics.tried("git-failed");
+                TryOutcome::GitFailed(head, failure)
+            }
+            Ok(Buffered::NoOutput) => {
+                self.metrics.tried("git-timed-out");
+                TryOutcome::Inconclusive
             }
             Err(error) => {
                 self.metrics.tried(error.word());
-                let badly = error.is_the_fileservers() && !streamed;
-                trying.end(if badly { Ended::Badly } else { Ended::Silent });
+                tracing::debug!(repository.id = id.0, fileserver.name = place.end.name, %error, "read failed");
+                if error.is_the_fileservers() {
+                    // Earlier tries of an expensive request may have left too little time for this one.
+                    let rushed =
+                        matches!(error, CallError::TimedOut { .. }) && within < self.settings.patience / 2;
+                    if rushed || !small_request {
+                        return TryOutcome::Inconclusive;
+                    }
+                    trying.end(Ended::Badly);
+                }
                 if matches!(&error, CallError::Refused(refusal) if refusal.code == RefusalCode::Busy) {
                     self.views.busy(place.fileserver, Instant::now());
                 }
-                Tried::Failed(error)
+                TryOutcome::CallFailed(error)
             }
         }
     }
+}
+
+fn no_replica(id: RepositoryId, tries: u32) -> ReadError {
+    tracing::warn!(repository.id = id.0, tries, "no replica could serve the read");
+    ReadError::NoCopy
 }
 
 fn give_up(error: CallError) -> ReadError {

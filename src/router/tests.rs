@@ -10,8 +10,9 @@ use crate::model::chance::Chance;
 use crate::model::checksum::{Checksum, ChecksumKey};
 use crate::model::fleet::ObjectFormat;
 use crate::model::grant::{Enrolment, GRANT_HEADER, Part, Role};
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::read::Filter;
+use crate::model::wire::read::{FailureKind, FailureReport, Filter, Frame, GitFailure};
 use crate::model::wire::{Refusal, RefusalCode};
 use crate::queue::Nudge;
 use crate::shutdown::Shutdown;
@@ -30,6 +31,7 @@ use tokio::net::TcpListener;
 
 mod budget;
 mod counted;
+mod failures;
 
 /// What an agent does with a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -42,6 +44,12 @@ enum Does {
     BreakEarly,
     BreakLate,
     Endless,
+    /// Git fails after this many bytes of output.
+    GitFails(FailureKind, usize),
+    /// The agent responds, but git produces no output.
+    GitHangs,
+    /// A long response ends cleanly without an exit frame.
+    OmitExit,
 }
 
 /// One agent: what it does, and what it was asked.
@@ -50,14 +58,29 @@ struct Agent {
     name: String,
     does: Arc<Mutex<Does>>,
     asked: Arc<Mutex<Vec<String>>>,
+    reports: Arc<Mutex<Vec<FailureReport>>>,
 }
 
 const LACKS: &str = "0056ERR upload-pack: not our ref 0123456789012345678901234567890123456789";
+
+fn data_frame(data: impl Into<Bytes>) -> Bytes {
+    Frame::Data(data.into()).encode().concat().into()
+}
+
+fn git_response(output: impl Into<Bytes>, result: Result<(), FailureKind>) -> Response {
+    let exit = Frame::Exit(result.map_err(|kind| GitFailure { kind, reason: "fatal: no".into() }));
+    [data_frame(output).to_vec(), exit.encode().concat()].concat().into_response()
+}
 
 async fn answer(State(agent): State<Agent>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let header = |name: &str| parts.headers.get(name).map_or("-", |value| value.to_str().unwrap()).to_owned();
     assert_ne!(header(GRANT_HEADER), "-", "each request shows a grant");
+    if parts.uri.path().ends_with("/read-failures") {
+        let report = serde_json::from_slice(&axum::body::to_bytes(body, 1024).await.unwrap()).unwrap();
+        agent.reports.lock().unwrap().push(report);
+        return StatusCode::NO_CONTENT.into_response();
+    }
     let said = format!("{} {} {}", parts.method, header("git-protocol"), header("trued-filters"));
     let left: u64 = header("trued-deadline-ms").parse().expect("a deadline");
     assert!(left <= 5_000);
@@ -66,21 +89,26 @@ async fn answer(State(agent): State<Agent>, request: Request) -> Response {
     agent.asked.lock().unwrap().push(format!("{said} {}", body.len()));
     let broken = || Err::<Bytes, _>(std::io::Error::other("broken"));
     match does {
-        Does::Serve => format!("served by {}", agent.name).into_response(),
+        Does::Serve => git_response(format!("served by {}", agent.name), Ok(())),
+        Does::GitFails(kind, size) => git_response(vec![7; size], Err(kind)),
+        Does::GitHangs => {
+            Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>()).into_response()
+        }
+        Does::OmitExit => data_frame(vec![7; 300 << 10]).into_response(),
         Does::Status(status) => StatusCode::from_u16(status).unwrap().into_response(),
         Does::Hang => std::future::pending().await,
-        Does::LacksIt => LACKS.into_response(),
+        Does::LacksIt => git_response(LACKS, Err(FailureKind::Rejected)),
         Does::Refuse(code) => (StatusCode::CONFLICT, axum::Json(Refusal::new(code, "no"))).into_response(),
         Does::BreakEarly => {
-            let blocks = [Ok(Bytes::from_static(b"beginning")), broken()];
+            let blocks = [Ok(data_frame("beginning")), broken()];
             Body::from_stream(futures::stream::iter(blocks)).into_response()
         }
         Does::Endless => {
-            let block = || Ok::<_, std::io::Error>(Bytes::from(vec![7; 64 << 10]));
+            let block = || Ok::<_, std::io::Error>(data_frame(vec![7; 64 << 10]));
             Body::from_stream(futures::stream::repeat_with(block)).into_response()
         }
         Does::BreakLate => {
-            let large = Bytes::from(vec![7; 300 << 10]);
+            let large = data_frame(vec![7; 300 << 10]);
             let later = futures::stream::once(async move {
                 // What went before must be on its way: a connection that is reset takes it along.
                 tokio::time::sleep(Duration::from_millis(200)).await;
@@ -106,7 +134,12 @@ fn part(name: &str, number: u8, role: Role) -> (Part, String) {
 }
 
 async fn agent(shutdown: &Shutdown, name: &str, does: Does) -> (Agent, String) {
-    let agent = Agent { name: name.into(), does: Arc::new(Mutex::new(does)), asked: Arc::default() };
+    let agent = Agent {
+        name: name.into(),
+        does: Arc::new(Mutex::new(does)),
+        asked: Arc::default(),
+        reports: Arc::default(),
+    };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
     let routes = axum::Router::new().fallback(answer).with_state(agent.clone());
@@ -131,6 +164,8 @@ pub(super) fn settings() -> Settings {
         gone_after: Duration::from_secs(1),
         sql_away: Duration::from_mins(1),
         remembered: 100,
+        hidden_refs: HiddenRefs::default(),
+        send_timeout: Duration::from_secs(1),
         filters: vec![Filter::BlobNone],
         creates: 0,
         fill_limit: 90,
@@ -232,6 +267,7 @@ async fn whatever_one_copy_does_before_the_first_byte_the_next_one_serves() {
         Does::Status(500),
         Does::Status(503),
         Does::Hang,
+        Does::GitHangs,
         Does::LacksIt,
         Does::BreakEarly,
     ] {
@@ -407,12 +443,16 @@ async fn a_removed_or_renamed_repository_is_seen_at_once() {
     let db = all.scratch.database();
     assert_eq!(all.get(REFS).await.0, StatusCode::OK);
     repositories::rename(db, RepositoryId(1), "team/other").await.unwrap();
-    assert_eq!(all.get(REFS).await.0, StatusCode::NOT_FOUND);
+    let redirected = reqwest::get(format!("{}{REFS}", all.url)).await.unwrap();
+    assert_eq!(redirected.url().path(), "/team/other/info/refs");
+    assert_eq!(told(redirected).await.0, StatusCode::OK);
     assert_eq!(all.get(&REFS.replace("it.git", "other")).await.0, StatusCode::OK);
     for path in ["/", "/x", "/team/IT.git/info/refs?service=git-upload-pack"] {
         assert_eq!(all.get(path).await.0, StatusCode::NOT_FOUND, "{path}");
     }
     assert_eq!(all.get("/team/other/info/refs").await.0, StatusCode::FORBIDDEN, "dumb HTTP");
+    repositories::remove(db, RepositoryId(1)).await.unwrap();
+    assert_eq!(all.get(REFS).await.0, StatusCode::NOT_FOUND);
     all.end().await;
 }
 
@@ -433,5 +473,38 @@ async fn why_a_first_push_makes_no_repository_is_told_where_git_shows_it() {
     let (status, text) = told(request.body(body).send().await.unwrap()).await;
     assert!(status == StatusCode::OK && text.contains("ng refs/heads/main "), "{status} {text}");
     assert!(text.contains("of 3 copies can be made now, 2 must be: try again"), "{text}");
+    all.end().await;
+}
+
+#[tokio::test]
+async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(file.path(), format!("ci sha256:{} write team/*\n", digest("token"))).unwrap();
+    let authorizer = Authorizer::new(None, Some(TokenFile::open(file.path()).unwrap()), None);
+    let fixture = Fixture::start(&[Does::Serve], authorizer, Settings { creates: 1, ..settings() }).await;
+    repositories::rename(fixture.scratch.database(), RepositoryId(1), "secret/it").await.unwrap();
+    let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
+    let url = format!("{}/team/it.git", fixture.url);
+    for service in ["git-upload-pack", "git-receive-pack"] {
+        for (token, expected) in [("token", StatusCode::NOT_FOUND), ("wrong", StatusCode::UNAUTHORIZED)] {
+            let discovery = client.get(format!("{url}/info/refs?service={service}"));
+            for request in [discovery, client.post(format!("{url}/{service}"))] {
+                let (status, body) = told(request.bearer_auth(token).send().await.unwrap()).await;
+                assert!(status == expected && !body.contains("secret"), "{service}: {status} {body}");
+            }
+        }
+    }
+    fixture.end().await;
+}
+
+#[tokio::test]
+async fn lfs_endpoints_report_that_lfs_is_unsupported() {
+    let all = Fixture::open(&[Does::Status(500)]).await;
+    for endpoint in ["objects/batch", "locks", "locks/verify", "locks/7/unlock"] {
+        let (status, body) = all.get(&format!("/a.git/info/lfs/{endpoint}")).await;
+        assert_eq!(status, StatusCode::NOT_IMPLEMENTED);
+        assert!(body.starts_with(r#"{"message":"Git LFS is not supported"#), "{body}");
+    }
+    assert_eq!(all.get("/a/info/lfs/b.git/info/refs?service=git-upload-pack").await.0, StatusCode::NOT_FOUND);
     all.end().await;
 }

@@ -35,7 +35,7 @@ fn after_failure(retry: Option<Retry>, tries: i32, chance: &Chance) -> Millis {
 impl Worker {
     /// Writes an outcome, if the attempt is still ours.
     pub(super) async fn conclude(&self, attempt: &Attempt, outcome: Outcome, took: Duration) {
-        let outcome = self.settle_epoch(attempt, outcome).await;
+        let (outcome, epochs_raised) = self.settle_epoch(attempt, outcome).await;
         let bad = matches!(outcome, Outcome::BadSource { .. });
         let (event, message, bytes, blame) = match outcome {
             Outcome::Succeeded { message, bytes } => (AttemptEvent::Succeed, message, bytes, None),
@@ -44,6 +44,9 @@ impl Worker {
             }
             Outcome::Stale(message) => (AttemptEvent::GoStale, message, 0, None),
             Outcome::Away(message) => (AttemptEvent::Cancel, message, 0, None),
+            Outcome::ConcurrentPush => {
+                (AttemptEvent::Cancel, "a push is still in progress".to_owned(), 0, None)
+            }
             Outcome::HandBack => return self.hand_back(attempt).await,
             Outcome::NotOurs(why) | Outcome::OldEpoch(why) => {
                 tracing::warn!(why, "attempt let go, nothing written");
@@ -60,7 +63,8 @@ impl Worker {
             self.abandon(attempt).await;
         }
         let ending = Ending { event, message, bytes, blame };
-        let backoff = self.backoff(attempt, event).await;
+        // Raising the epochs removed the cause of the failure, so the retry does not need to wait.
+        let backoff = if epochs_raised { 0 } else { self.backoff(attempt, event).await };
         if self.write(attempt, &ending, backoff).await {
             // There is room under the limits now.
             self.nudge.dispatch();
@@ -73,31 +77,37 @@ impl Worker {
 
     /// An agent that saw a higher epoch is right if SQL agrees; if SQL says that the attempt
     /// is ours, the agent's memory is ahead, and the next claim's epoch is a higher one.
-    async fn settle_epoch(&self, attempt: &Attempt, outcome: Outcome) -> Outcome {
-        let Outcome::OldEpoch(message) = outcome else { return outcome };
-        match attempts::holds(&self.database, attempt.id, attempt.epoch).await {
-            Ok(true) => {
-                self.raise_epoch(attempt).await;
-                Outcome::Failed { message, blame: None }
-            }
-            _ => Outcome::NotOurs(message),
+    /// Also returns whether the database's epochs were raised.
+    async fn settle_epoch(&self, attempt: &Attempt, outcome: Outcome) -> (Outcome, bool) {
+        let Outcome::OldEpoch(message) = outcome else { return (outcome, false) };
+        if !matches!(attempts::holds(&self.database, attempt.id, attempt.epoch).await, Ok(true)) {
+            return (Outcome::NotOurs(message), false);
         }
+        let mut raised = false;
+        for fileserver in [attempt.plan.destination_id, attempt.plan.source_id].into_iter().flatten() {
+            raised |= self.raise_epoch(attempt, fileserver).await;
+        }
+        (Outcome::failed(message), raised)
     }
 
-    /// Makes the next claim's epoch and the next push's higher than what the agent has seen: after a restore of the
-    /// database it may have seen much more than that has given.
-    async fn raise_epoch(&self, attempt: &Attempt) {
+    /// Raises the repository's epochs to those of one agent and returns whether any changed. An agent is ahead after a
+    /// database restore, or after it reset a corrupt journal.
+    async fn raise_epoch(&self, attempt: &Attempt, here: FileserverId) -> bool {
         let raised = async {
-            let (repository, here) = (attempt.plan.repository_id?, attempt.plan.destination_id?);
+            let repository = attempt.plan.repository_id?;
             let one = fileservers::by_ids(&self.database, &[here]).await.ok()?.pop()?;
             let end = End { name: one.name, url: one.url };
             let seen = self.agents.epochs(&end, repository).await.ok()?;
             let pushes = pushes::catch_up(&self.database, repository, seen.push).await.ok()?;
             Some(tidying::raise_epoch(&self.database, repository, seen.repair).await.ok()? || pushes)
         };
-        if let Some(true) = raised.await {
-            tracing::warn!("the agent has seen higher epochs of the repository: the database went back");
+        let raised = raised.await == Some(true);
+        if raised {
+            tracing::warn!(
+                "raised epochs to match the agent: the database was restored or the agent's journal was corrupt"
+            );
         }
+        raised
     }
 
     /// Has a source verified; a bad one is not trusted until then.

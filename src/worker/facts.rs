@@ -118,7 +118,7 @@ impl Facts {
                 | Step::Exec,
                 _,
             )
-            | (Step::Replicate, None) => None,
+            | (Step::Replicate | Step::Resync, None) => None,
             (_, None) => return Err(Outcome::Stale("the plan names no source".into())),
             (_, Some(id)) => Some(self.source(id, here)?),
         };
@@ -178,13 +178,8 @@ impl Facts {
     }
 
     /// Whether the replica on a fileserver can be read, and has the definitive checksum.
-    fn is_definitive(&self, on: FileserverId) -> bool {
-        self.replica(on).is_some_and(|replica| {
-            matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
-                && replica.in_sync
-                && replica.checksum.is_some()
-                && replica.checksum == self.repository.checksum
-        })
+    pub(super) fn is_definitive(&self, on: FileserverId) -> bool {
+        self.replica(on).is_some_and(|replica| replica.is_authoritative(&self.repository))
     }
 
     fn source(&self, id: FileserverId, destination: FileserverId) -> Result<End, Outcome> {

@@ -34,6 +34,8 @@ pub(super) enum Outcome {
     Stale(String),
     /// Somebody did not answer, or is busy: no try is used up.
     Away(String),
+    /// A push invalidated a comparison. The step is repeated once under the write barrier.
+    ConcurrentPush,
     /// An agent saw a higher epoch. If SQL agrees, nothing is written.
     OldEpoch(String),
     /// The attempt is not this worker's any more: nothing is written.

@@ -1,5 +1,6 @@
 //! One attempt from its claim to its ending: recheck, facts, step, all under the lease.
 
+use super::barrier::WriteBarrier;
 use super::facts::Facts;
 use super::lease::Lease;
 use super::outcome::Outcome;
@@ -50,7 +51,8 @@ impl Worker {
         let cancel = CancellationToken::new();
         let hang_up = cancel.clone().drop_guard();
         let watch = Watch { cancel, quiet: quiet.min(self.settings.silence), progress };
-        let work = AssertUnwindSafe(self.work(attempt, &watch)).catch_unwind();
+        let barrier = WriteBarrier::default();
+        let work = AssertUnwindSafe(self.work(attempt, &watch, &barrier)).catch_unwind();
         let lease = self.lease(attempt);
         let outcome = tokio::select! {
             biased;
@@ -64,6 +66,7 @@ impl Worker {
             () = over.cancelled() => Outcome::HandBack,
         };
         drop(hang_up);
+        barrier.release(&self.database).await;
         outcome
     }
 
@@ -87,7 +90,7 @@ impl Worker {
         }
     }
 
-    async fn work(&self, attempt: &Attempt, watch: &Watch) -> Outcome {
+    async fn work(&self, attempt: &Attempt, watch: &Watch, barrier: &WriteBarrier) -> Outcome {
         let step = attempt.plan.step;
         match self.recheck.holds(&attempt.goal, &attempt.subject).await {
             Some(true) => {}
@@ -95,8 +98,21 @@ impl Worker {
             Some(false) => return Outcome::Stale("the goal no longer returns it".into()),
             None => return Outcome::Away("its goal could not be asked whether it still holds".into()),
         }
+        let outcome = self.run_step(attempt, watch, barrier).boxed().await;
+        let (Outcome::ConcurrentPush, Some(repository)) = (&outcome, attempt.plan.repository_id) else {
+            return outcome;
+        };
+        match barrier.raise(&self.database, repository, attempt.epoch).await {
+            Ok(true) => self.run_step(attempt, watch, barrier).boxed().await,
+            Ok(false) => outcome,
+            Err(error) => error.into(),
+        }
+    }
+
+    async fn run_step(&self, attempt: &Attempt, watch: &Watch, barrier: &WriteBarrier) -> Outcome {
+        let step = attempt.plan.step;
         if step == Step::Purge {
-            return steps::purge(self, attempt, watch).await.unwrap_or_else(|instead| instead);
+            return steps::purge(self, attempt, watch, barrier).await.unwrap_or_else(|instead| instead);
         }
         if step == Step::Settle {
             return steps::settle(self, attempt, watch).await.unwrap_or_else(|instead| instead);
@@ -116,7 +132,7 @@ impl Worker {
             Ok(ends) => ends,
             Err(instead) => return instead,
         };
-        let task = Task { worker: self, repository, attempt, ends: &ends, watch };
+        let task = Task { worker: self, repository, attempt, ends: &ends, watch, barrier };
         steps::perform(&task, facts).await.unwrap_or_else(|instead| instead)
     }
 }

@@ -1,6 +1,7 @@
 //! The steps: each does the one next safe action of an attempt against agents, and records it.
 
 use super::Worker;
+use super::barrier::WriteBarrier;
 use super::facts::{Ends, Facts};
 use super::outcome::Outcome;
 use crate::database::repositories;
@@ -11,6 +12,7 @@ use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::{ChecksumAnswer, ChecksumRequest, Progress};
 use std::time::Duration;
 
+mod catch_up;
 mod compare;
 mod moving;
 mod purge;
@@ -19,6 +21,7 @@ mod repack;
 mod replicate;
 mod resume;
 mod resync;
+mod salvage;
 mod scrub;
 mod settle;
 mod verify;
@@ -41,6 +44,8 @@ pub(super) struct Task<'a> {
     pub(super) ends: &'a Ends,
     /// The bounds of long calls.
     pub(super) watch: &'a Watch,
+    /// Delays pushes while a checksum is compared and recorded.
+    pub(super) barrier: &'a WriteBarrier,
 }
 
 /// What a step came to; the error is the ending that it has instead of its own.
@@ -49,6 +54,7 @@ pub(super) type Done = Result<Outcome, Outcome>;
 /// Does the attempt's step.
 pub(super) async fn perform(task: &Task<'_>, facts: Facts) -> Done {
     match task.attempt.plan.step {
+        Step::Resync if task.ends.source.is_none() => salvage::salvage(task, facts).await,
         Step::Resync => resync::resync(task, facts).await,
         Step::Replicate => replicate::replicate(task, facts).await,
         Step::Move => moving::move_away(task, facts).await,
@@ -57,7 +63,7 @@ pub(super) async fn perform(task: &Task<'_>, facts: Facts) -> Done {
         Step::Repack => repack::repack(task, facts).await,
         Step::Resume => resume::resume(task, facts).await,
         Step::Remove => remove::remove(task, facts).await,
-        Step::Purge => purge::purge(task.worker, task.attempt, task.watch).await,
+        Step::Purge => purge::purge(task.worker, task.attempt, task.watch, task.barrier).await,
         Step::Settle | Step::Exec => Err(Outcome::Stale("it is done to no single replica".into())),
     }
 }
@@ -70,6 +76,28 @@ impl Task<'_> {
     /// What is true now; none: there is no such repository any more.
     async fn facts(&self) -> crate::database::Result<Option<Facts>> {
         Facts::read(&self.worker.database, self.repository, self.attempt).await
+    }
+
+    /// Reads the facts again. The attempt is stale if the repository was removed.
+    async fn current_facts(&self) -> Result<Facts, Outcome> {
+        let facts = self.facts().await?.filter(|facts| facts.repository.removed_at.is_none());
+        facts.ok_or_else(|| Outcome::Stale("the repository was removed".into()))
+    }
+
+    /// Raises the write barrier after a push invalidated try number `round`. The barrier is
+    /// released by [`Self::resume_pushes`] or when the attempt ends.
+    async fn pause_pushes(&self, round: u32) -> Result<(), Outcome> {
+        let phase = format!("retrying after a concurrent push (try {round})");
+        self.watch.progress.send_replace(Some(Progress { phase, bytes: 0, total: 0 }));
+        if !self.barrier.raise(&self.worker.database, self.repository, self.epoch()).await? {
+            tokio::time::sleep(self.worker.chance.around(Duration::from_millis(100))).await;
+        }
+        Ok(())
+    }
+
+    /// Releases the write barrier. Call this before work that may take long.
+    async fn resume_pushes(&self) {
+        self.barrier.release(&self.worker.database).await;
     }
 
     fn repository(&self) -> RepositoryId {
@@ -138,9 +166,10 @@ impl Task<'_> {
         let mut facts = facts.clone();
         for round in 1..=self.worker.settings.rounds {
             if self.is_good_source(&facts).await? {
+                self.resume_pushes().await;
                 return Ok(facts);
             }
-            self.pause(round).await;
+            self.pause_pushes(round).await?;
             let now = self.facts().await?;
             facts = now.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
             // The source may have missed that push: then it is none any more, and not to blame.

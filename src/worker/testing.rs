@@ -51,6 +51,8 @@ pub(super) struct Disks {
     pub(super) copies: BTreeMap<(String, RepositoryId), Option<Checksum>>,
     /// Copies on these fileservers have damage that only a look at every object shows; their agents take one.
     pub(super) rotten: BTreeSet<String>,
+    /// Number of in-place resyncs that will fail. A rebuild resets it to zero.
+    pub(super) failing_fetches: u32,
     /// Long work on these fileservers never ends.
     pub(super) hanging: BTreeSet<String>,
     /// Long work on these fileservers is refused.
@@ -382,6 +384,14 @@ async fn act(
     }
     if let Some(code) = disks.refusing.get(&here).filter(|_| what != "checksum") {
         return refuse(*code);
+    }
+    if what == "resync" && disks.failing_fetches > 0 {
+        if serde_json::from_slice::<serde_json::Value>(&body).unwrap()["rebuild"] == false {
+            disks.failing_fetches -= 1;
+            return refuse(RefusalCode::SourceFailed);
+        }
+        disks.failing_fetches = 0;
+        disks.calls.push(format!("{here} rebuild"));
     }
     let place = (here, id);
     match what.as_str() {

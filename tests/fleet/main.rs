@@ -248,7 +248,8 @@ fn hold(fleet: &Fleet, common: &Common, clients: &[Client], repository: usize) {
     let copy = fleet.copies(&format!("r{repository}")).remove(0);
     let text = crate::support::source::references(&copy.path);
     let stands = |reference: &str| {
-        let line = text.lines().find(|line| line.split(' ').nth(1) == Some(reference));
+        // The first line is HEAD, which names the first branch pushed.
+        let line = text.lines().skip(1).find(|line| line.split(' ').nth(1) == Some(reference));
         line.and_then(|line| line.split(' ').next()).map(ToOwned::to_owned)
     };
     for client in clients {

@@ -43,6 +43,8 @@ fn ten_thousand_are_retried_by_a_filter_once_their_number_is_typed() {
     };
     let retry = ["--url", &url, "backlog", "retry", "--goal", "copies-suffice", "--reason", "it is back"];
 
+    let blank = ["--url", &url, "backlog", "cancel", "--goal", "", "--reason", "t", "--yes"];
+    assert_eq!(trued().args(blank).output().expect("it runs").status.code(), Some(2));
     let refused = trued().args(retry).output().expect("it runs");
     let said = String::from_utf8_lossy(&refused.stderr);
     assert!(refused.status.code() == Some(2) && said.contains("10,000 findings match; --yes"), "{said}");

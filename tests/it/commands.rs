@@ -30,6 +30,7 @@ const ASKED: &[(&str, &str, i32)] = &[
     ("repo set-head", "demo v --reason x --dry-run", 0),
     ("repo adopt", "demo --from HOLDER --reason x --yes --dry-run", 0),
     ("repo rename", "demo demo-2 --dry-run", 0),
+    ("repo scrub", "demo --dry-run", 0),
     ("repo set-replicas", "demo 2 --dry-run", 0),
     ("repo remove", "other --yes --reason x", 0),
     ("repo undelete", "other --reason x", 0),

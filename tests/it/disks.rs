@@ -131,8 +131,53 @@ fn the_database_is_made_anew_from_six_disks_and_no_disk_is_changed() {
     assert!(code == Some(3) && said.contains("checksum"), "{said}");
 }
 
+#[test]
+fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let engine = Engine::sqlite(directory.path());
+    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, "");
+    for name in ["dup", "gone", "undeleted"] {
+        fleet.done(&["repo", "create", name]);
+        fleet.done(&["repo", "remove", name, "--yes", "--reason", "test"]);
+    }
+    fleet.done(&["repo", "create", "late"]);
+    let replica = fleet.copies("late").into_iter().find(|one| one.fileserver == "fs-1").expect("a replica");
+    fleet.agents[0].kill();
+    fleet.done(&["repo", "remove", "late", "--yes", "--reason", "test"]);
+    fleet.restart_agent(1);
+    until("the marker reaches the fileserver that was down", secs(60), || {
+        replica.path.with_extension("removal").metadata().map(drop).map_err(|error| error.to_string())
+    });
+    fleet.done(&["repo", "create", "dup"]);
+    fleet.done(&["repo", "undelete", "undeleted"]);
+    let listings = |fleet: &Fleet| {
+        [&["repo", "list"][..], &["repo", "list", "--removed"]].map(|command| {
+            let list = fleet.json(command);
+            let rows = list["repositories"].as_array().expect("a list");
+            rows.iter().map(|row| format!("{} {}", row["id"], row["name"])).collect::<Vec<_>>()
+        })
+    };
+    let before = listings(&fleet);
+    fleet.controller.as_mut().expect("running").kill();
+
+    fleet.database_url = format!("sqlite:{}", directory.path().join("rebuilt.sqlite").display());
+    let key = format!("--key-from={}", directory.path().join("fs-1.json").display());
+    let [a, b, c] = [1, 2, 3].map(|n| format!("--fileserver=fs-{n}=rack-{n}@http://{}", fleet.address(n)));
+    let (code, output) = inventory(&fleet, &fleet.database_url, &["import", &key, &a, &b, &c]);
+    assert!(code == Some(0) && output.contains("stays removed"), "{output}");
+    fleet.start_controller();
+    assert_eq!(listings(&fleet), before);
+}
+
 /// A blob of the newest commit becomes an empty loose object; the pack that held it becomes loose objects.
 fn empty_an_object(copy: &Path) {
+    let object = unpack_objects(copy);
+    std::fs::remove_file(&object).expect("it is loose");
+    std::fs::write(object, "").expect("written");
+}
+
+/// Converts all packs to loose objects and returns the path of a blob in the newest commit.
+pub fn unpack_objects(copy: &Path) -> PathBuf {
     let tree = git(copy, &["ls-tree", "main"]);
     let blob = tree.split_whitespace().nth(2).expect("a blob").to_owned();
     let (packs, aside) = (copy.join("objects/pack"), copy.with_extension("aside"));
@@ -151,9 +196,7 @@ fn empty_an_object(copy: &Path) {
         }
     }
     std::fs::remove_dir_all(aside).expect("removed");
-    let object = copy.join(format!("objects/{}/{}", &blob[..2], &blob[2..]));
-    std::fs::remove_file(&object).expect("it is loose");
-    std::fs::write(object, "").expect("written");
+    copy.join(format!("objects/{}/{}", &blob[..2], &blob[2..]))
 }
 
 /// Every copy is scrubbed all the time from now on.

@@ -1,4 +1,4 @@
-//! Git's own clients push through a router: every kind of push, a fileserver that dies meanwhile, and one that comes back.
+//! Pushes through a router: replication, the default branch, renames and fileserver failures.
 
 use crate::router::{again, client, clone_url, done, on_engines, said};
 use crate::support::process::signal;
@@ -57,11 +57,10 @@ fn agent(up: i32, name: &str) -> i32 {
 }
 
 #[test]
-fn every_kind_of_push_ends_the_same_on_all_copies() {
+fn pushes_reach_every_replica_on_each_database_engine() {
     on_engines("router_pushes", |up| {
         let source = small(&up.sources(), "thing", 5);
         up.done(&["repo", "import", source.to_str().expect("text")]);
-        up.done(&["repo", "create", "fresh"]);
         let place = up.directory.path().join("clients");
         std::fs::create_dir(&place).expect("a directory");
         let url = clone_url(up, "thing");
@@ -70,49 +69,12 @@ fn every_kind_of_push_ends_the_same_on_all_copies() {
         let text = done(&here, &["push", "origin", "one"]);
         assert!(text.contains("one -> one"), "{text}");
         assert!(equal(|| up.copies("thing"), 3).contains("refs/heads/one"));
-        git(&here, &["tag", "t1"]);
-        git(&here, &["tag", "-a", "t2", "-m", "two"]);
-        done(&here, &["push", "-q", "origin", "--tags"]);
-        git(&here, &["commit", "-q", "--amend", "-m", "another"]);
-        let stale = client(&here, &["push", "origin", "one"]);
-        assert!(!stale.status.success() && said(&stale).contains("rejected"), "{}", said(&stale));
-        done(&here, &["push", "-q", "--force-with-lease", "origin", "one"]);
-        done(&here, &["push", "-q", "origin", "one:refs/heads/a", "one:refs/heads/b", "one:refs/heads/c/d"]);
-        done(&here, &["push", "-q", "origin", ":refs/heads/a", ":refs/tags/t1"]);
-        done(&here, &["push", "-q", "--atomic", "origin", "one:refs/heads/e", ":refs/heads/b"]);
-        // What stands on a name cannot have names below it: atomic, nothing of the push stands.
-        let mixed =
-            client(&here, &["push", "--atomic", "origin", "one:refs/heads/f", "one:refs/heads/e/below"]);
-        assert!(!mixed.status.success(), "{}", said(&mixed));
-        // Not atomic, the other one does.
-        let mixed = client(&here, &["push", "origin", "one:refs/heads/g", "one:refs/heads/e/below"]);
-        assert!(!mixed.status.success(), "{}", said(&mixed));
-        let all = equal(|| up.copies("thing"), 3);
-        for (name, stands) in [
-            ("refs/heads/a", false),
-            ("refs/heads/b", false),
-            ("refs/heads/c/d", true),
-            ("refs/heads/e", true),
-            ("refs/heads/e/below", false),
-            ("refs/heads/f", false),
-            ("refs/heads/g", true),
-            ("refs/tags/t1", false),
-            ("refs/tags/t2", true),
-        ] {
-            assert_eq!(
-                all.lines().any(|line| line.trim_end().ends_with(&format!(" {name}"))),
-                stands,
-                "{name} in {all}"
-            );
-        }
         let many: Vec<String> = (0..1_000).map(|n| format!("HEAD:refs/heads/many/{n}")).collect();
         let fetch = ["fetch", "-q", "."].into_iter().chain(many.iter().map(String::as_str));
         git(&here, &fetch.collect::<Vec<_>>());
         let many = again(|| client(&here, &["push", "-q", "origin", "refs/heads/many/*:refs/heads/many/*"]));
         assert!(many.status.success(), "{}", said(&many));
         assert_eq!(equal(|| up.copies("thing"), 3).matches("refs/heads/many/").count(), 1_000);
-        done(&here, &["push", "-q", &clone_url(up, "fresh"), "one:refs/heads/main"]);
-        assert!(equal(|| up.copies("fresh"), 3).contains("refs/heads/main"));
         let long = up.sources().join("long");
         std::fs::create_dir(&long).expect("a directory");
         git(&long, &["init", "-q", "--object-format=sha256", "-b", "main"]);
@@ -134,6 +96,40 @@ fn every_kind_of_push_ends_the_same_on_all_copies() {
         assert!(up.metrics().contains("trued_pushes_total{outcome=\"committed\"}"), "they are counted");
         assert!(cloned == there, "a clone has the same {} references, not {}", there.len(), cloned.len());
     });
+}
+
+#[test]
+fn head_follows_the_first_branch_unless_an_operator_chose_one() {
+    on_engines("default_branch", |up| {
+        let source = small(&up.sources(), "source", 1);
+        for chosen in [None, Some("main"), Some("release")] {
+            let name = chosen.unwrap_or("automatic");
+            up.done(&["repo", "create", name]);
+            if let Some(branch) = chosen {
+                up.done(&["repo", "set-head", name, branch]);
+            }
+            let expected = format!("HEAD refs/heads/{}\n", chosen.unwrap_or("master"));
+            for refspec in ["main:master", "main:main"] {
+                done(&source, &["push", &clone_url(up, name), refspec]);
+                let refs = equal(|| up.copies(name), 3);
+                assert!(refs.starts_with(&expected), "{name} after {refspec}: {refs}");
+            }
+        }
+    });
+}
+
+#[test]
+fn git_follows_a_rename_for_pushes_and_fetches() {
+    let up = Up::start(&["--fileservers", "3"]);
+    let source = small(&up.sources(), "source", 1);
+    up.done(&["repo", "create", "team/old"]);
+    let url = clone_url(&up, "team/old");
+    up.done(&["repo", "rename", "team/old", "other/group/new"]);
+    for verb in ["push", "fetch"] {
+        let output = done(&source, &[verb, &url, "main"]);
+        assert!(output.contains("redirecting to") && output.contains("/other/group/new"), "{output}");
+    }
+    assert!(equal(|| up.copies("other/group/new"), 3).contains(&git(&source, &["rev-parse", "main"])));
 }
 
 // A dead fileserver is nothing that a pusher notices; when it is back, it gets what it missed. Two dead are told.

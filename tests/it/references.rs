@@ -9,7 +9,7 @@ use std::io::{Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
 
 /// Status and body of an answer of the API.
-fn post(up: &Up, path: &str, body: &Value) -> (u16, Value) {
+pub fn post(up: &Up, path: &str, body: &Value) -> (u16, Value) {
     send(up, path, "application/json", body.to_string().as_bytes())
 }
 

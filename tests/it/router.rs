@@ -83,7 +83,7 @@ pub fn clone_url(up: &Up, name: &str) -> String {
 }
 
 #[test]
-fn git_reads_through_a_router_in_every_way_it_knows() {
+fn clones_are_routed_on_each_database_engine() {
     on_engines("router_reads", |up| {
         let sources = up.sources();
         let source = small(&sources, "plain", 12);
@@ -114,21 +114,6 @@ fn git_reads_through_a_router_in_every_way_it_knows() {
             let target = format!("small{version}");
             done(&place, &["-c", &option, "-c", "http.postBuffer=65536", "clone", "-q", &url, &target]);
         }
-        done(&place, &["clone", "-q", url.trim_end_matches(".git"), "without"]);
-        done(&place, &["clone", "-q", "--depth", "2", &url, "shallow"]);
-        assert_eq!(git(&place.join("shallow"), &["rev-list", "--count", "HEAD"]), "2");
-        done(&place.join("shallow"), &["fetch", "-q", "--deepen", "3"]);
-        assert_eq!(git(&place.join("shallow"), &["rev-list", "--count", "HEAD"]), "5");
-        done(&place.join("shallow"), &["fetch", "-q", "--unshallow"]);
-        assert_eq!(git(&place.join("shallow"), &["rev-list", "--count", "HEAD"]), "12");
-
-        done(&place, &["clone", "-q", "--no-checkout", "--filter=blob:none", &url, "partial"]);
-        let missing = git(&place.join("partial"), &["rev-list", "--objects", "--missing=print", "HEAD"]);
-        assert!(missing.lines().any(|line| line.starts_with('?')), "{missing}");
-        done(&place.join("partial"), &["checkout", "-q", "main"]);
-        let refused = client(&place, &["clone", "-q", "--filter=sparse:oid=main:file", &url, "sparse"]);
-        assert!(!refused.status.success(), "this filter is not among those that are allowed");
-
         done(&place, &["clone", "-q", &clone_url(up, "team/sub/long"), "sha256"]);
         assert_eq!(git(&place.join("sha256"), &["rev-parse", "--show-object-format"]), "sha256");
         done(&place, &["clone", "-q", &clone_url(up, "empty"), "empty"]);

@@ -311,8 +311,7 @@ fn what_was_acknowledged_in_a_storm_stays_and_the_rest_is_all_or_nothing() {
     });
     let fleet = &world.fleet;
     fleet.all_online();
-    // A packing that failed amid the storm is tried again after up to ten minutes.
-    fleet.met_but_for(&["replicas-packed"], 180);
+    fleet.met(180);
     let found = evaluations(&world.server, calm);
     let counts = found.lines().filter_map(|line| line.rsplit('|').next()?.parse::<u32>().ok());
     let most = counts.max().unwrap_or(0);

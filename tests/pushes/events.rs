@@ -1,7 +1,7 @@
 //! Everything that can happen next.
 
 use super::copies::Content;
-use super::state::{Push, Resync, Row, Rules, Settler, Slot, State, seats, with};
+use super::state::{Barrier, CatchUp, Push, Resync, Row, Rules, Settler, Slot, State, seats, with};
 use trued::model::fleet::{Intent, ReplicaState};
 use trued::model::id::{FileserverId, RackId};
 use trued::model::push::{Ballot, Candidate, Fenced, Open, Settled, Verdict, choose, quorum, settle, tally};
@@ -54,7 +54,9 @@ fn router(state: &State, rules: &Rules, push: usize, next: &mut Next) {
                     with(state, |one| one.pushes[push] = again),
                 ));
             }
-            if state.row.is_none() && (version == state.version || !rules.base) {
+            let paused = rules.catch_up == CatchUp::Enabled
+                && state.copies.iter().any(|copy| copy.barrier == Barrier::Held);
+            if !paused && state.row.is_none() && (version == state.version || !rules.base) {
                 open(state, rules, push, base, next);
             }
         }
@@ -388,9 +390,14 @@ fn bringing(state: &State, rules: &Rules, settler: usize, epoch: u8, new: Conten
 
 fn resync(state: &State, rules: &Rules, at: usize, next: &mut Next) {
     let copy = &state.copies[at];
+    if copy.barrier == Barrier::Held {
+        next.push(("the barrier expires", with(state, |one| one.copies[at].barrier = Barrier::Expired)));
+    }
     match copy.resync {
-        Resync::None => {
-            if copy.in_sync || state.resyncs >= rules.resyncs || copy.journal > state.version {
+        Resync::Draining if copy.barrier == Barrier::Held && state.row.is_some() => {}
+        Resync::None | Resync::Draining => {
+            let resyncs = state.resyncs + u8::from(copy.resync == Resync::None);
+            if copy.in_sync || resyncs > rules.resyncs || copy.journal > state.version {
                 return;
             }
             let mut sources: Vec<Content> = state
@@ -402,7 +409,7 @@ fn resync(state: &State, rules: &Rules, at: usize, next: &mut Next) {
             sources.dedup();
             for source in sources {
                 let fence = state.row.map_or(state.epoch, |row| row.epoch - 1);
-                let (version, resyncs) = (state.version, state.resyncs + 1);
+                let version = state.version;
                 next.push((
                     "a resync reads the version and a source",
                     with(state, |one| {
@@ -430,6 +437,15 @@ fn resync(state: &State, rules: &Rules, at: usize, next: &mut Next) {
             ));
         }
         Resync::Taken { version, content } => {
+            if rules.catch_up != CatchUp::Disabled && copy.barrier == Barrier::Unused {
+                next.push((
+                    "a resync raises the barrier",
+                    with(state, |one| {
+                        one.copies[at].barrier = Barrier::Held;
+                        one.copies[at].resync = Resync::Draining;
+                    }),
+                ));
+            }
             next.push((
                 "a resync records what it took",
                 with(state, |one| {
@@ -437,6 +453,7 @@ fn resync(state: &State, rules: &Rules, at: usize, next: &mut Next) {
                         one.copies[at].in_sync = content == one.definitive;
                     }
                     one.copies[at].resync = Resync::None;
+                    one.copies[at].barrier = Barrier::Unused;
                 }),
             ));
         }

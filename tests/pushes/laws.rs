@@ -1,6 +1,6 @@
 //! What must hold in every state.
 
-use super::state::{Push, Rules, State};
+use super::state::{Barrier, Push, Resync, Rules, State};
 use trued::model::push::quorum;
 
 /// The law that a state breaks.
@@ -19,6 +19,13 @@ pub fn broken(state: &State, rules: &Rules) -> Option<String> {
         let lacks = |at: &usize| state.copies[*at].in_sync && !state.copies[*at].content.has(push);
         if state.all().any(|at| lacks(&at)) {
             return Some(format!("a copy is in sync without acknowledged push {push}"));
+        }
+    }
+    for copy in state.copies.iter().filter(|copy| copy.barrier == Barrier::Held) {
+        if let Resync::Taken { version, content } = copy.resync
+            && (state.row.is_some() || version != state.version || content != state.definitive)
+        {
+            return Some("a pass under the write barrier did not converge".to_owned());
         }
     }
     let right = |at: usize| {

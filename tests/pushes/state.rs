@@ -20,11 +20,39 @@ pub struct Rules {
     pub seats: bool,
     /// Pushes are opened, and votes counted, only where the base is what is definitive.
     pub base: bool,
+    pub catch_up: CatchUp,
+}
+
+/// Whether a resync may run a final pass under the write barrier.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum CatchUp {
+    Disabled,
+    Enabled,
+    /// A deliberate fault: routers open pushes despite the barrier.
+    BarrierIgnored,
+}
+
+/// The write barrier of one resync.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
+pub enum Barrier {
+    #[default]
+    Unused,
+    Held,
+    Expired,
 }
 
 impl Rules {
     pub fn of(copies: usize, initial_seats: u32) -> Self {
-        Self { copies, initial_seats, takeovers: 1, resyncs: 1, fence: true, seats: true, base: true }
+        Self {
+            copies,
+            initial_seats,
+            takeovers: 1,
+            resyncs: 1,
+            fence: true,
+            seats: true,
+            base: true,
+            catch_up: CatchUp::Disabled,
+        }
     }
 }
 
@@ -65,6 +93,7 @@ pub struct Copy {
     pub bring: [bool; 2],
     pub equal: [bool; 2],
     pub resync: Resync,
+    pub barrier: Barrier,
 }
 
 /// A resync of a copy.
@@ -76,6 +105,8 @@ pub enum Resync {
     Read { version: u8, fence: u8, source: Content },
     /// It was done, and the checksum taken.
     Taken { version: u8, content: Content },
+    /// The barrier was raised; the final pass waits for the open push to close.
+    Draining,
 }
 
 /// One router with its push.

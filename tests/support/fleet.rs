@@ -330,16 +330,9 @@ impl Fleet {
 
     /// Waits until every goal is met by an evaluation that began after now.
     pub fn met(&self, within: u64) {
-        self.met_but_for(&[], within);
-    }
-
-    /// As [`Self::met`], whatever these goals say.
-    pub fn met_but_for(&self, left_out: &[&str], within: u64) {
         let asked = trued::clock::now();
         until("every goal is met", secs(within), || {
-            let mut status = self.json(&["status"]);
-            let goals = status["goals"].as_array_mut().expect("goals");
-            goals.retain(|goal| left_out.iter().all(|name| goal["name"] != *name));
+            let status = self.json(&["status"]);
             goals_met_since(&status, asked).map_err(|last| format!("{last}\n{}", self.said()))
         });
     }

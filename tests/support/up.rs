@@ -31,8 +31,10 @@ impl Up {
     /// Starts it (again).
     pub fn again(&mut self) {
         let mut command = trued();
-        command.args(["up", "--listen", "127.0.0.1:0", "--schedule", "*/5 * * * * *", "--data"]);
-        command.arg(self.data()).args(&self.arguments);
+        command.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(self.data()).args(&self.arguments);
+        if !self.arguments.iter().any(|argument| argument == "--schedule") {
+            command.args(["--schedule", "*/5 * * * * *"]);
+        }
         let mut process = Process::start(&mut command);
         process.is_ready(secs(60));
         self.process = Some(process);

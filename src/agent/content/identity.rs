@@ -6,16 +6,33 @@ use crate::model::wire::{Identity, Refusal, RefusalCode};
 use serde_json::{Map, Value};
 use std::path::Path;
 
+/// Key of the optional checksum. Without it, a bit flip in `version` would look like a database rollback and block repairs.
+const CRC_KEY: &str = "crc32";
+
+fn crc(identity: &Identity) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(format!("{} {} {}", identity.repository, identity.version, identity.name).as_bytes());
+    crc.sum()
+}
+
+/// Returns `None` if the file is malformed or fails its checksum.
+fn parse(text: &[u8]) -> Option<Identity> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(text).ok()?;
+    let stored = fields.remove(CRC_KEY);
+    let identity: Identity = serde_json::from_value(fields.into()).ok()?;
+    stored.is_none_or(|stored| stored == crc(&identity)).then_some(identity)
+}
+
 /// What the file says; none: it is not there or cannot be read.
 pub(in crate::agent) fn read(path: &Path) -> Option<Identity> {
-    serde_json::from_slice(&std::fs::read(path).ok()?).ok()
+    parse(&std::fs::read(path).ok()?)
 }
 
 /// The same for whoever decides by it: that this machine lacks a descriptor or memory for a moment is an error then, and
 /// no file that is not there.
 pub(super) fn find(path: &Path) -> Result<Option<Identity>, Refusal> {
     let text = content(std::fs::read(path)).map_err(|error| disk::refusal("cannot read", path, &error))?;
-    Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
+    Ok(text.and_then(|text| parse(&text)))
 }
 
 /// The version that was last committed, by what it says; 0: nothing readable does.
@@ -34,6 +51,7 @@ pub(super) fn write(path: &Path, identity: &Identity) -> Result<(), Refusal> {
     if let Value::Object(new) = new {
         words.extend(new);
     }
+    words.insert(CRC_KEY.to_owned(), crc(identity).into());
     let text = serde_json::to_vec_pretty(&words).map_err(|error| unwritable(&error))?;
     disk::write_whole(path, &text)
 }

@@ -57,7 +57,8 @@ pub(super) async fn hold(store: &Store, id: RepositoryId, holder: Holder) -> Res
     let hold = format!("{now:x}-{:x}", NUMBER.fetch_add(1, Ordering::Relaxed));
     {
         // Not amid a deletion: what is listed then would be gone.
-        let _reading = store.holds.read(id).await;
+        let mut reading = store.holds.read(id).await;
+        reading.block_deletion().await;
         note(&copy.path, &hold, holder, now)?;
     }
     let path = copy.path.clone();

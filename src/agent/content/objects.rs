@@ -1,8 +1,9 @@
 //! Questions about objects that only git can answer, and fetching those that are missing.
 
-use super::disk;
 use super::peer::Peer;
+use super::{disk, packs};
 use crate::agent::git::{Git, GitCommand, GitError, GitOutput};
+use crate::model::fleet::ObjectFormat;
 use crate::model::id::RepositoryId;
 use crate::model::wire::{Refusal, RefusalCode};
 use std::ffi::OsString;
@@ -115,8 +116,16 @@ pub(super) async fn connected(at: At<'_>, tips: &[String]) -> Result<(), Refusal
     if answer.ok() { Ok(()) } else { Err(refused(RefusalCode::Damaged, &answer)) }
 }
 
+/// Verifies the checksum of every pack, index and loose object, and deletes corrupt derived files.
+pub(super) async fn verify_files(at: At<'_>, format: ObjectFormat) -> Result<(), Refusal> {
+    let path = at.repository.to_path_buf();
+    let objects = disk::blocking(move || packs::check_copied(&path, format)).await?;
+    let loose: Vec<String> = objects.loose_paths().cloned().collect();
+    loose_are_whole(at, &loose).await
+}
+
 /// Reads these loose objects to their ends, where their own check sums stand. `files` are paths like `objects/ab/…`.
-pub(super) async fn loose_are_whole(at: At<'_>, files: &[String]) -> Result<(), Refusal> {
+async fn loose_are_whole(at: At<'_>, files: &[String]) -> Result<(), Refusal> {
     if files.is_empty() {
         return Ok(());
     }
@@ -147,6 +156,8 @@ pub(super) async fn loose_are_whole(at: At<'_>, files: &[String]) -> Result<(), 
 }
 
 /// Fetches objects (and what they lead to) from a peer. No reference is touched.
+///
+/// `SourceFailed` means only that the transfer failed. Callers verify both ends to find the cause.
 pub(super) async fn fetch(
     at: At<'_>,
     peer: &Peer<'_>,
@@ -178,36 +189,12 @@ pub(super) async fn fetch(
         }
         let answer = at.end_of(command, lines(batch).as_bytes(), 1 << 20).await?;
         if !answer.ok() {
-            return Err(fetch_failed(&answer, peer.name()));
+            let error = refused(RefusalCode::SourceFailed, &answer);
+            let message = format!("fetching objects from {}: {}", peer.name(), error.message);
+            return Err(Refusal::new(error.code, message));
         }
     }
     Ok(())
-}
-
-/// Whether it was the far side or what lies here: git says it in words only.
-fn fetch_failed(answer: &GitOutput, source: &str) -> Refusal {
-    let mut refusal = refused(RefusalCode::SourceFailed, answer);
-    let here = [
-        "loose object",
-        "bad object",
-        "corrupt",
-        "packfile",
-        "bad pack",
-        "did not send all necessary objects",
-        "missing blob",
-        "missing tree",
-    ];
-    let far = ["RPC failed", "unable to access", "remote error", "not our ref", "hung up", "early EOF"];
-    let words = refusal.message.clone();
-    if refusal.code == RefusalCode::SourceFailed
-        && !answer.met_a_starved_source()
-        && here.iter().any(|word| words.contains(word))
-        && !far.iter().any(|word| words.contains(word))
-    {
-        refusal.code = RefusalCode::Damaged;
-    }
-    refusal.message = format!("fetching objects from {source}: {words}");
-    refusal
 }
 
 /// One on each line.
@@ -238,7 +225,11 @@ mod tests {
 
     fn failed(stderr: &str) -> RefusalCode {
         let stderr = stderr.to_owned();
-        fetch_failed(&GitOutput { code: Some(128), signal: None, stdout: vec![], stderr }, "fs-2").code
+        refused(
+            RefusalCode::SourceFailed,
+            &GitOutput { code: Some(128), signal: None, stdout: vec![], stderr },
+        )
+        .code
     }
 
     #[test]
@@ -257,6 +248,10 @@ mod tests {
         assert_eq!(failed(&format!("remote: {starved}{broken_off}")), RefusalCode::SourceFailed);
         assert_eq!(failed("fatal: remote error: Too many open files\n"), RefusalCode::SourceFailed);
         assert_eq!(failed(&format!("remote: Counting objects: 3\r{starved}")), RefusalCode::Failed);
-        assert_eq!(failed("fatal: bad object 12ab\n"), RefusalCode::Damaged);
+        assert_eq!(
+            failed("fatal: bad object 12ab\n"),
+            RefusalCode::SourceFailed,
+            "git's message is not evidence"
+        );
     }
 }

@@ -4,7 +4,7 @@
 //! truncation and mixed-up files in a few reads. *Whole*: every byte hashed against the trailer; for what was just
 //! copied. Neither opens an object.
 
-use super::{disk, moves};
+use super::{derived, disk, moves};
 use crate::model::fleet::ObjectFormat;
 use crate::model::wire::{ManifestFile, Refusal, RefusalCode};
 use std::collections::BTreeSet;
@@ -29,6 +29,11 @@ pub(super) struct Objects {
 }
 
 impl Objects {
+    /// Paths of the loose objects, relative to the repository.
+    pub(super) fn loose_paths(&self) -> impl Iterator<Item = &String> {
+        self.files.iter().map(|file| &file.path).filter(|path| !path.starts_with("objects/pack/"))
+    }
+
     /// Bytes of all of them.
     pub(super) fn bytes(&self) -> i64 {
         self.files.iter().map(|file| file.bytes).sum()
@@ -186,10 +191,18 @@ fn read_pack(path: &Path, length: usize) -> std::io::Result<(Vec<u8>, [u8; 12])>
 }
 
 /// Hashes every byte of a pack (or one of its companions) against the hash it ends with.
-fn check_whole(path: &Path, format: ObjectFormat) -> Result<(), Refusal> {
+pub(super) fn check_whole(path: &Path, format: ObjectFormat) -> Result<(), Refusal> {
     match format {
         ObjectFormat::Sha1 => hash_whole::<sha1::Sha1>(path),
         ObjectFormat::Sha256 => hash_whole::<sha2::Sha256>(path),
+    }
+}
+
+/// Whether a file is readable and matches its trailing checksum. Resource exhaustion is an error.
+pub(super) fn has_valid_checksum(path: &Path, format: ObjectFormat) -> Result<bool, Refusal> {
+    match check_whole(path, format) {
+        Err(error) if error.code == RefusalCode::Damaged => Ok(false),
+        result => result.map(|()| true),
     }
 }
 
@@ -219,8 +232,9 @@ fn hash_whole<D: sha1::Digest>(path: &Path) -> Result<(), Refusal> {
     }
 }
 
-/// Hashes everything that belongs to packs, whole, then compares packs and indexes.
+/// Deletes corrupt derived files, verifies the checksums of all other pack files, and compares packs with their indexes.
 pub(super) fn check_copied(repository: &Path, format: ObjectFormat) -> Result<Objects, Refusal> {
+    derived::remove_corrupt(repository, format)?;
     let objects = scan(repository)?;
     for file in objects.files.iter().filter(|file| file.path.starts_with("objects/pack/")) {
         check_whole(&repository.join(&file.path), format).map_err(|refusal| said_of(&file.path, &refusal))?;

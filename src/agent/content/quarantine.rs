@@ -95,13 +95,14 @@ pub(super) fn forget_identity(layout: &Layout, id: RepositoryId) -> Result<(), R
     if std::fs::symlink_metadata(layout.repository(id)).is_ok() {
         return Ok(());
     }
-    let beside = layout.identity(id);
-    match std::fs::remove_file(&beside) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
-            Err(disk::refusal("cannot remove", &beside, &error))
+    for path in [layout.identity(id), layout.removal_marker(id)] {
+        if let Err(error) = std::fs::remove_file(&path)
+            && error.kind() != std::io::ErrorKind::NotFound
+        {
+            return Err(disk::refusal("cannot remove", &path, &error));
         }
-        _ => Ok(()),
     }
+    Ok(())
 }
 
 fn rename(

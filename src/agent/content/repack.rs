@@ -1,10 +1,9 @@
 //! Packing a copy anew: everything in reach in one pack with a bitmap, what is out of reach in another that remembers
 //! ages, an index over both, a commit-graph.
 //!
-//! New packs are written where nobody looks, synced, and moved in together; until then nothing has happened. The old
-//! ones go only when nobody is in the copy: no client's git, no push, no copy that is being made from it; else they
-//! stay, and the next packing begins by getting rid of them. References change all the while: what they lead to once
-//! nobody is there is in packs that stay, or is put into one.
+//! New packs are written to a temporary directory, synced, and installed together. The old packs are deleted once the
+//! readers that predate the new packs and all transfers have finished; otherwise the next repack deletes them first.
+//! Pushes continue meanwhile, so objects that became reachable again are repacked just before the deletion.
 //!
 //! What is out of reach is kept for 30 days, counted from the first packing that finds it so: a push may need it, and
 //! so may whoever looks for what was overwritten.
@@ -12,7 +11,7 @@
 use super::objects::{At, LONG, broken, lines, refused};
 use super::packs::{self, Objects};
 use super::references::References;
-use super::{disk, hygiene, is_held, moves, opened};
+use super::{derived, disk, hygiene, is_held, moves, opened};
 use crate::agent::git::Pace;
 use crate::agent::store::{Store, Work};
 use crate::clock;
@@ -65,6 +64,9 @@ struct Packing<'a> {
 
 impl Packing<'_> {
     async fn run(&self) -> Result<RepackAnswer, Refusal> {
+        // A corrupt commit-graph or bitmap could make git omit reachable objects from the new pack.
+        let (path, format) = (self.path(), self.format);
+        disk::blocking(move || derived::remove_corrupt(&path, format)).await?;
         let found = self.look().await?;
         let (packs, loose) = (found.packs.len(), found.loose);
         let before = if self.clear().await? { self.look().await? } else { found };
@@ -128,6 +130,10 @@ impl Packing<'_> {
         let old = before.packs.iter().filter(|stem| !reach.contains(*stem) && !rest.contains(*stem));
         let old: BTreeSet<String> = old.cloned().collect();
         let (count, directory) = (old.len(), self.packs());
+        // The multi-pack index would direct new readers to the old packs.
+        disk::blocking(move || drop_index(&directory)).await?;
+        self.store.holds.packs_replaced(self.id);
+        let directory = self.packs();
         disk::blocking(move || moves::replace(&directory, &old)).await?;
         Ok(if self.discard(&tips).await? { 0 } else { count })
     }
@@ -264,11 +270,11 @@ impl Packing<'_> {
         self.sync().await
     }
 
-    /// Takes the copy whole, once nobody reads it; none: somebody does, all the while.
-    async fn alone(&self) -> Result<Option<crate::agent::holds::Hold>, Refusal> {
+    /// Waits for permission to delete replaced packs. Returns `None` after [`READS_END`].
+    async fn alone(&self) -> Result<Option<crate::agent::holds::Deletion>, Refusal> {
         let until = Instant::now() + READS_END;
         loop {
-            if let Some(hold) = self.store.holds.delete(self.id)
+            if let Some(hold) = self.store.holds.delete(self.id).await
                 && !is_held(self.store, self.id, clock::now())
             {
                 return Ok(Some(hold));
@@ -288,7 +294,7 @@ impl Packing<'_> {
     /// whether that came to be. What `known` leads to is in packs that stay.
     async fn discard(&self, known: &[String]) -> Result<bool, Refusal> {
         let known = self.rescue(known, None).await?;
-        let Some(_alone) = self.alone().await? else { return Ok(false) };
+        let Some(deletion) = self.alone().await? else { return Ok(false) };
         // Once more: pushes went on until now, and what comes after this waits. There is next to nothing left to do.
         self.rescue(&known, Some(LAST_LOOK)).await?;
         let directory = self.packs();
@@ -301,6 +307,7 @@ impl Packing<'_> {
             moves::tidy(&directory)
         })
         .await?;
+        drop(deletion);
         let arguments = ["prune-packed", "-q"].map(OsString::from).to_vec();
         self.at.demand(arguments, b"", RefusalCode::Damaged).await?;
         Ok(true)

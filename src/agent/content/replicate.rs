@@ -6,7 +6,6 @@
 //! never copied: only object files are on the list, and everything else is made here.
 
 use super::objects::{self, At};
-use super::packs::{self, Objects};
 use super::peer::{self, Peer};
 use super::references::References;
 use super::staging::Staging;
@@ -216,13 +215,9 @@ impl Copying<'_> {
 
     /// Every byte of packs is hashed, loose objects are read to their ends: a bit that flipped on the way is seen.
     async fn check_files(&self) -> Result<(), Refusal> {
-        let (path, format) = (self.staging.path().to_path_buf(), self.identity.object_format);
-        let objects: Objects =
-            disk::blocking(move || packs::check_copied(&path, format)).await.map_err(|r| self.blame(r))?;
-        let loose =
-            objects.files.iter().map(|file| &file.path).filter(|path| !path.starts_with("objects/pack/"));
-        let loose: Vec<String> = loose.cloned().collect();
-        objects::loose_are_whole(self.at(), &loose).await.map_err(|refusal| self.blame(refusal))
+        objects::verify_files(self.at(), self.identity.object_format)
+            .await
+            .map_err(|refusal| self.blame(refusal))
     }
 
     /// Fetches what came since the files were listed, and walks all of it.
@@ -259,7 +254,7 @@ fn damaged(what: &str) -> Refusal {
 }
 
 /// When so many bytes may have been moved, counted from the beginning.
-fn pace(moved: i64, rate: i64) -> Option<Duration> {
+pub(super) fn pace(moved: i64, rate: i64) -> Option<Duration> {
     let millis = u64::try_from(i128::from(moved) * 1000 / i128::from((rate > 0).then_some(rate)?)).ok()?;
     Some(Duration::from_millis(millis))
 }

@@ -8,7 +8,7 @@ use super::install::Difference;
 use super::objects::{self, At};
 use super::peer::{self, Peer};
 use super::references::References;
-use super::{disk, hygiene, identity, overwritten, packs, quarantine, replicate};
+use super::{derived, disk, hygiene, identity, overwritten, packs, quarantine, replicate};
 use crate::agent::store::{Source, Store, Work};
 use crate::model::amount::counted;
 use crate::model::wire::{CopyAnswer, Identity, Progress, Refusal, RefusalCode, ResyncRequest};
@@ -71,6 +71,7 @@ async fn rebuild(
 struct Mending<'a> {
     store: &'a Store,
     identity: &'a Identity,
+    incremental: bool,
     work: &'a Work,
     peer: Peer<'a>,
     place: PathBuf,
@@ -87,6 +88,7 @@ async fn mend(
     let mending = Mending {
         store,
         identity,
+        incremental: ask.incremental,
         work,
         peer: Peer::new(store, source, &work.cancel),
         place: store.layout.repository(identity.repository),
@@ -100,7 +102,13 @@ impl Mending<'_> {
         self.say("looking at what is here");
         let (cleared, there) = self.look().await?;
         let wanted = self.peer.references(self.identity.repository, self.identity.object_format).await?;
-        let moved = self.complete(&wanted).await?;
+        let moved = match self.complete(&wanted, &there).await {
+            Err(error) if error.code == RefusalCode::SourceFailed && !self.incremental => {
+                self.verify_local(&there).await?;
+                return Err(error);
+            }
+            result => result?,
+        };
         self.say("applying references");
         let difference = Difference::between(&there, &wanted);
         if difference.count() > 0 {
@@ -111,6 +119,14 @@ impl Mending<'_> {
             applied?;
         }
         self.record(&wanted, &difference, moved, &cleared).await
+    }
+
+    /// Checks whether local corruption explains a failed fetch. Returns `Damaged` if it does.
+    async fn verify_local(&self, refs: &References) -> Result<(), Refusal> {
+        let progress = self.work.computing("verifying the replica after a failed fetch", 0, 0);
+        let at = At { told: Some(&progress), ..self.at() };
+        objects::connected(at, &refs.tips()).await?;
+        objects::verify_files(at, self.identity.object_format).await
     }
 
     fn at(&self) -> At<'_> {
@@ -130,6 +146,7 @@ impl Mending<'_> {
     /// Clears what does not belong in the copy, checks its packs, reads its references. `Damaged`: not to be mended.
     async fn look(&self) -> Result<(Vec<String>, References), Refusal> {
         let (place, format) = (self.place.clone(), self.identity.object_format);
+        let incremental = self.incremental;
         let (id, inventory) = (self.identity.repository.0, std::sync::Arc::clone(&self.store.inventory));
         disk::blocking(move || {
             let mut cleared = hygiene::remove_strangers(&place)?;
@@ -143,6 +160,9 @@ impl Mending<'_> {
             if hygiene::settle_config(&place, format)?.is_some() {
                 cleared.push("config".to_owned());
             }
+            if !incremental {
+                cleared.extend(derived::remove_corrupt(&place, format)?);
+            }
             let objects = packs::scan(&place)?;
             packs::check_trailers(&place, &objects.packs, format)?;
             Ok((cleared, References::read(&place, format)?))
@@ -152,8 +172,8 @@ impl Mending<'_> {
 
     /// Fetches the tips that are not here, and walks everything that the wanted references lead to. Returns the
     /// bytes that came.
-    async fn complete(&self, wanted: &References) -> Result<i64, Refusal> {
-        let tips = wanted.tips();
+    async fn complete(&self, wanted: &References, current: &References) -> Result<i64, Refusal> {
+        let mut tips = wanted.tips();
         let missing = objects::missing(self.at(), &tips).await?;
         let before = scan_bytes(&self.place).await?;
         if !missing.is_empty() {
@@ -165,6 +185,9 @@ impl Mending<'_> {
             disk::blocking(move || disk::sync_tree(&place.join("objects"))).await?;
         }
         let moved = scan_bytes(&self.place).await?.saturating_sub(before).max(0);
+        if self.incremental {
+            tips.extend(current.tips().iter().map(|tip| format!("^{tip}")));
+        }
         self.say("checking connectivity");
         let told = self.work.computing("checking connectivity", 0, 0);
         objects::connected(At { told: Some(&told), ..self.at() }, &tips).await?;

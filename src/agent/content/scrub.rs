@@ -4,13 +4,15 @@
 //! in every copy, and none of them is mended by it. What only speeds up reading (commit-graph, multi-pack-index) is
 //! checked too; where that is wrong it is removed and made again by the next packing.
 
-use super::objects::{At, broken};
+use super::objects::{At, broken, refused, verify_files};
 use super::{disk, opened, packs, verify};
 use crate::agent::git::{GitError, GitOutput, Pace};
 use crate::agent::store::{Store, Work};
 use crate::clock;
+use crate::model::fleet::ObjectFormat;
 use crate::model::id::RepositoryId;
 use crate::model::wire::{Progress, Refusal, RefusalCode, VerifyAnswer};
+use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;
@@ -46,7 +48,7 @@ pub(super) async fn scrub(store: &Store, id: RepositoryId, work: &Work) -> Resul
     }
     let copy = opened::open(store, id).await?;
     let at = At { git: &store.git, repository: &copy.path, lock: None, cancel: &work.cancel, told: None };
-    let problem = objects(at, work).await?;
+    let problem = find_corruption(at, copy.format, work).await?;
     if problem.is_none() {
         mend_indexes(at).await?;
         answer.indexed &= packs::has_graph(&copy.path.join("objects"));
@@ -59,6 +61,56 @@ pub(super) async fn scrub(store: &Store, id: RepositoryId, work: &Work) -> Resul
     answer.problem = problem;
     answer.deep = true;
     Ok(answer)
+}
+
+/// Returns a description of the first corruption found, or `None` if the replica is healthy.
+async fn find_corruption(at: At<'_>, format: ObjectFormat, work: &Work) -> Result<Option<String>, Refusal> {
+    match objects(at, work).await {
+        Ok(None) => check_peeled_refs(at).await,
+        // Corrupt data can crash git or make it run out of memory. File checksums separate that from an overloaded host.
+        Err(error) if error.code == RefusalCode::Failed => match verify_files(at, format).await {
+            Err(found) if found.code == RefusalCode::Damaged => Ok(Some(found.message)),
+            _ => Err(error),
+        },
+        result => result,
+    }
+}
+
+/// Verifies the peeled tag values cached in `packed-refs`. Git advertises them to clients, but neither `git fsck` nor the
+/// ref checksum covers them.
+async fn check_peeled_refs(at: At<'_>) -> Result<Option<String>, Refusal> {
+    let path = at.repository.join("packed-refs");
+    let cached = disk::blocking(move || match std::fs::read(&path) {
+        Ok(bytes) => Ok(peeled_values(&String::from_utf8_lossy(&bytes))),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(BTreeSet::new()),
+        Err(error) => Err(disk::refusal("cannot read", &path, &error)),
+    })
+    .await?;
+    let input = cached.iter().fold(String::new(), |text, (oid, _)| text + oid + "^{}\n");
+    let arguments = ["cat-file", "--buffer", "--batch-check=%(objectname)"];
+    let output = at.ask(&arguments, input.as_bytes(), 2 * input.len() + 1).await?;
+    if !output.ok() {
+        return Err(refused(RefusalCode::Failed, &output));
+    }
+    let actual = String::from_utf8_lossy(&output.stdout);
+    // An entry that a loose ref overrides may name a pruned object.
+    let mut pairs = cached.iter().zip(actual.lines()).filter(|(_, actual)| !actual.ends_with(" missing"));
+    let wrong = pairs.find(|((_, peeled), actual)| !peeled.eq_ignore_ascii_case(actual));
+    Ok(wrong
+        .map(|((oid, peeled), actual)| format!("packed-refs peels {oid} to {peeled} instead of {actual}")))
+}
+
+/// Returns `(object ID, peeled object ID)` for each entry whose peeled value `packed-refs` records or implies.
+fn peeled_values(packed_refs: &str) -> BTreeSet<(String, String)> {
+    let mut lines = packed_refs.lines().peekable();
+    let complete =
+        lines.next_if(|line| line.starts_with('#')).is_some_and(|header| header.contains(" fully-peeled"));
+    let mut values = BTreeSet::new();
+    while let Some((oid, _)) = lines.next().and_then(|line| line.split_once(' ')) {
+        let peeled = lines.next_if(|line| line.starts_with('^')).map(|line| &line[1..]);
+        values.extend(peeled.or(complete.then_some(oid)).map(|peeled| (oid.to_owned(), peeled.to_owned())));
+    }
+    values
 }
 
 /// What is wrong with the objects, in git's words.
@@ -160,7 +212,6 @@ async fn remove(objects: &Path, names: &'static [&'static str]) -> Result<(), Re
 
 #[cfg(test)]
 mod tests {
-    use super::super::objects::refused;
     use super::*;
 
     fn said(code: i32, stderr: &str, stdout: &str) -> Option<String> {

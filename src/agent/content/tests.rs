@@ -2,6 +2,7 @@
 
 mod away;
 mod copying;
+mod corruption;
 mod damage;
 mod exact;
 mod support;

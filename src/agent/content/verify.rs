@@ -6,7 +6,7 @@
 use super::objects::{self, At};
 use super::packs::{self, Objects};
 use super::references::References;
-use super::{disk, hygiene, identity, opened};
+use super::{derived, disk, hygiene, identity, opened};
 use crate::agent::store::{Store, Work};
 use crate::model::id::RepositoryId;
 use crate::model::wire::{Progress, Refusal, RefusalCode, VerifyAnswer};
@@ -64,9 +64,12 @@ async fn look(
         tracing::warn!(repository.id = id.0, what, "put a copy right");
     }
     say(work, "measuring");
-    let path = copy.path.clone();
-    let (bytes, objects): (i64, Objects) =
-        disk::blocking(move || Ok((disk::usage(&path), packs::scan(&path)?))).await?;
+    let (path, format) = (copy.path.clone(), copy.format);
+    let (bytes, objects): (i64, Objects) = disk::blocking(move || {
+        derived::remove_corrupt(&path, format)?;
+        Ok((disk::usage(&path), packs::scan(&path)?))
+    })
+    .await?;
     let count = i64::try_from(objects.packs.len()).unwrap_or(i64::MAX);
     *seen = Seen { bytes, packs: count, loose: objects.loose, indexed: objects.indexed };
     say(work, "checking packs and references");

@@ -205,11 +205,14 @@ async fn a_request_that_went_away_while_it_waited_leaves_nothing() {
 }
 
 #[tokio::test]
-async fn a_journal_that_cannot_be_read_lets_nothing_through() {
+async fn a_corrupt_journal_is_reset_and_still_rejects_stale_epochs() {
     let (directory, epochs) = epochs();
+    epochs.fence(ID, 3).await.unwrap();
     drop(write(&epochs, Some(5)).await.unwrap());
     std::fs::write(Layout::new(directory.path()).journal_of(ID), "{").unwrap();
-    assert_eq!(write(&epochs, Some(9)).await.unwrap_err(), RefusalCode::Failed);
+    assert_eq!(write(&epochs, Some(4)).await.unwrap_err(), RefusalCode::OldEpoch);
+    assert_eq!(push(&epochs, 3, Purpose::Prepare).await.unwrap_err(), RefusalCode::OldEpoch);
+    drop(write(&epochs, Some(9)).await.unwrap());
 }
 
 async fn push(epochs: &Arc<Epochs>, epoch: i64, purpose: Purpose) -> Result<Writer, RefusalCode> {

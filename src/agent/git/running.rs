@@ -58,26 +58,20 @@ impl GitOutput {
     /// Whether it ended for what this machine lacked, memory or descriptors: that says nothing of what it read either.
     #[must_use]
     pub fn was_starved(&self) -> bool {
-        self.was_killed() || self.tells_of(&LACKING, false)
+        self.was_killed() || self.tells_of(&LACKING)
     }
 
     /// Whether the disk here is full.
     #[must_use]
     pub fn met_a_full_disk(&self) -> bool {
-        self.tells_of(&FULL, false)
+        self.tells_of(&FULL)
     }
 
-    /// Whether the far side of a fetch said that it lacked them, or room on a disk of its own.
-    #[must_use]
-    pub fn met_a_starved_source(&self) -> bool {
-        self.tells_of(&LACKING, true) || self.tells_of(&FULL, true)
-    }
-
-    /// Looks at what the far side said, or at git's own lines alone: both come on one pipe.
-    fn tells_of(&self, words: &[&str], far: bool) -> bool {
+    /// Searches the local git's messages. Lines relayed from the remote end share the pipe and are ignored.
+    fn tells_of(&self, words: &[&str]) -> bool {
         let is_far = |line: &str| line.starts_with("remote: ") || line.contains("remote error: ");
         // Progress of the far side ends with a carriage return.
-        let mut lines = self.stderr.split(['\n', '\r']).filter(|line| is_far(line) == far);
+        let mut lines = self.stderr.split(['\n', '\r']).filter(|line| !is_far(line));
         lines.any(|line| words.iter().any(|one| line.contains(one)))
     }
 

@@ -7,6 +7,10 @@ use std::io;
 impl Inventory {
     /// Whether a repository looks as the agent left it, so far as is known: asked before a push changes it.
     pub(in crate::agent) fn is_as_expected(&self, id: RepositoryId) -> io::Result<bool> {
+        // A second writer besides the push is a repack, whose changes are expected.
+        if self.lock().marks.get(&id).is_some_and(|marks| marks.writing > 1) {
+            return Ok(true);
+        }
         let looked = look::look(&self.layout.repository(id))?;
         let known = self.lock().entries.get(&id).copied();
         let expected = match known {

@@ -3,7 +3,7 @@
 use super::work::{for_repair, hold};
 use super::{Agent, Answer, LARGEST_BODY, body, query, repository, turn};
 use crate::agent::{content, long};
-use crate::model::contents::{ContentsPage, EpochsAnswer, Held};
+use crate::model::contents::{ContentsPage, EpochsAnswer, Held, RemovalMarker};
 use crate::model::grant::Action;
 use crate::model::id::RepositoryId;
 use crate::model::wire::{Identity, PartsList, Refusal, RefusalCode};
@@ -94,7 +94,8 @@ async fn held(agent: &Agent, id: RepositoryId, bytes: i64) -> Result<Held, Refus
     };
     let identity = content::identity_of(&agent.store, id).await?;
     let epochs = EpochsAnswer { repair: seen.repair, push: seen.highest_push() };
-    Ok(Held { repository: id, identity, checksum, problem, bytes, epochs })
+    let removal = content::removal_marker::read(&agent.store, id).await?;
+    Ok(Held { repository: id, identity, checksum, problem, bytes, epochs, removal })
 }
 
 pub(super) async fn epochs(
@@ -126,5 +127,18 @@ pub(super) async fn identity(
         content::identify(&store, id, identity).await
     });
     written.await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+pub(super) async fn removal(
+    State(agent): State<Arc<Agent>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    bytes: Body,
+) -> Result<StatusCode, Answer> {
+    let id = repository(&id)?;
+    agent.admit(&headers, Action::Configure, Some(id))?;
+    let marker: RemovalMarker = body(bytes, LARGEST_BODY).await?;
+    content::removal_marker::write(&agent.store, id, marker).await?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -5,11 +5,14 @@ use super::{Agent, Answer, query, repository, turn, turn_within};
 use crate::agent::content;
 use crate::agent::inventory::Inventory;
 use crate::agent::inventory::look::is_passing;
-use crate::agent::upload_pack::{self, Ask, Wish};
+use crate::agent::upload_pack::{self, Ask, Caller, ReadOptions};
 use crate::model::Millis;
-use crate::model::grant::Action;
+use crate::model::grant::{Action, Grant};
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
-use crate::model::wire::read::{FILTERS_HEADER, Filter};
+use crate::model::wire::read::{
+    FILTERS_HEADER, FRAMED_HEADER, FailureReport, Filter, HIDE_REFS_HEADER, ReadService,
+};
 use crate::model::wire::{Manifest, Refusal, RefusalCode};
 use axum::Json;
 use axum::body::Body;
@@ -174,8 +177,8 @@ pub(super) async fn advertisement(
     headers: HeaderMap,
 ) -> Result<Response, Answer> {
     let id = repository(&id)?;
-    agent.admit(&headers, Action::Read, Some(id))?;
-    advertise(&agent, id, &uri, &headers, None).await
+    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
+    advertise(&agent, id, &uri, &headers, read_options(&admitted.grant, &headers, None)).await
 }
 
 /// The same, with what a push brought beside the copy: for whoever judges it.
@@ -186,9 +189,9 @@ pub(super) async fn pushed_advertisement(
     headers: HeaderMap,
 ) -> Result<Response, Answer> {
     let id = repository(&id)?;
-    agent.admit(&headers, Action::Read, Some(id))?;
-    let beside = agent.pushes.objects(id, &ingest)?;
-    advertise(&agent, id, &uri, &headers, beside).await
+    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
+    let options = read_options(&admitted.grant, &headers, agent.pushes.objects(id, &ingest)?);
+    advertise(&agent, id, &uri, &headers, options).await
 }
 
 pub(super) async fn upload_pack(
@@ -199,8 +202,7 @@ pub(super) async fn upload_pack(
 ) -> Result<Response, Answer> {
     let id = repository(&id)?;
     let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    // A grant that names a source is a copy's; a client's clone does not wait for copies.
-    answer(&agent, id, &headers, request, admitted.grant.source.is_some(), None).await
+    answer(&agent, id, &headers, request, read_options(&admitted.grant, &headers, None)).await
 }
 
 /// The same, with what a push brought beside the copy.
@@ -211,9 +213,63 @@ pub(super) async fn pushed_upload_pack(
     request: Body,
 ) -> Result<Response, Answer> {
     let id = repository(&id)?;
+    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
+    let options = read_options(&admitted.grant, &headers, agent.pushes.objects(id, &ingest)?);
+    answer(&agent, id, &headers, request, options).await
+}
+
+pub(super) async fn upload_archive(
+    State(agent): State<Arc<Agent>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    request: Body,
+) -> Result<Response, Answer> {
+    let id = repository(&id)?;
+    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
+    let options = read_options(&admitted.grant, &headers, None);
+    answer(&agent, id, &headers, request, ReadOptions { service: ReadService::UploadArchive, ..options })
+        .await
+}
+
+/// Handles a router's report that a read failed on this replica.
+pub(super) async fn read_failure(
+    State(agent): State<Arc<Agent>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    request: Body,
+) -> Result<StatusCode, Answer> {
+    let id = repository(&id)?;
     agent.admit(&headers, Action::Read, Some(id))?;
-    let beside = agent.pushes.objects(id, &ingest)?;
-    answer(&agent, id, &headers, request, false, beside).await
+    match super::body::<FailureReport>(request, 1024).await? {
+        FailureReport::ServedElsewhere => {
+            tracing::warn!(
+                repository.id = id.0,
+                "another replica served a read that failed here; replica flagged"
+            );
+            agent.store.inventory.flag(id);
+        }
+        FailureReport::Inconclusive => agent.reads.tests.schedule(&agent.store, &agent.tasks, id),
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+fn read_options(grant: &Grant, headers: &HeaderMap, staged_objects: Option<PathBuf>) -> ReadOptions {
+    let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
+    let caller = if grant.source.is_some() {
+        Caller::Peer
+    } else if headers.contains_key(FRAMED_HEADER) {
+        Caller::Router
+    } else {
+        Caller::Direct
+    };
+    ReadOptions {
+        caller,
+        service: ReadService::UploadPack,
+        protocol: upload_pack::protocol(text("git-protocol")),
+        filters: Filter::split(text(FILTERS_HEADER).unwrap_or_default()),
+        hidden_refs: HiddenRefs::from_header(text(HIDE_REFS_HEADER).unwrap_or_default()),
+        staged_objects,
+    }
 }
 
 async fn advertise(
@@ -221,14 +277,14 @@ async fn advertise(
     id: RepositoryId,
     uri: &Uri,
     headers: &HeaderMap,
-    beside: Option<PathBuf>,
+    options: ReadOptions,
 ) -> Result<Response, Answer> {
     let asked: Service = query(uri)?;
     if asked.service != "git-upload-pack" {
         let why = "only the service git-upload-pack is served here";
         return Err(Refusal::new(RefusalCode::BadRequest, why).into());
     }
-    let body = ask_git(agent, id, headers, Ask::Advertisement, beside).await?;
+    let body = ask_git(agent, id, headers, Ask::Advertisement, options).await?;
     Ok(git_answer("application/x-git-upload-pack-advertisement", body))
 }
 
@@ -237,14 +293,14 @@ async fn answer(
     id: RepositoryId,
     headers: &HeaderMap,
     request: Body,
-    is_copy: bool,
-    beside: Option<PathBuf>,
+    options: ReadOptions,
 ) -> Result<Response, Answer> {
     let is = |name, known: &[&str]| {
         let value = headers.get(name).and_then(|value| value.to_str().ok());
         value.is_some_and(|value| known.contains(&value))
     };
-    if !is(header::CONTENT_TYPE, &["application/x-git-upload-pack-request"]) {
+    let (service, is_copy) = (options.service, options.caller == Caller::Peer);
+    if !is(header::CONTENT_TYPE, &[service.request_type()]) {
         return Err(Refusal::new(RefusalCode::BadRequest, "this is not a request of git's").into());
     }
     let gzip = is(header::CONTENT_ENCODING, &["gzip", "x-gzip"]);
@@ -252,9 +308,12 @@ async fn answer(
         let refusal = Refusal::new(RefusalCode::BadRequest, "bodies may be packed with gzip only");
         return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, Json(refusal)).into_response());
     }
-    let body = ask_git(agent, id, headers, Ask::Answer { request, gzip }, beside).await?;
+    let body = ask_git(agent, id, headers, Ask::Answer { request, gzip }, options).await?;
+    if !is_copy {
+        agent.store.pack_checks.record_read(id);
+    }
     let body = if is_copy { paced(agent, body) } else { body };
-    Ok(git_answer("application/x-git-upload-pack-result", body))
+    Ok(git_answer(service.result_type(), body))
 }
 
 async fn ask_git(
@@ -262,15 +321,12 @@ async fn ask_git(
     id: RepositoryId,
     headers: &HeaderMap,
     ask: Ask,
-    beside: Option<PathBuf>,
+    options: ReadOptions,
 ) -> Result<Body, Refusal> {
-    let permit = turn_within(&agent.serving, "reads", deadline::patience(headers)).await?;
-    let reading = agent.reads.begin(permit);
-    let protocol = headers.get("git-protocol").and_then(|value| value.to_str().ok());
-    let protocol = upload_pack::protocol(protocol);
-    let filters = headers.get(FILTERS_HEADER).and_then(|value| value.to_str().ok());
-    let wish = Wish { protocol, filters: Filter::split(filters.unwrap_or_default()), beside };
-    upload_pack::serve(&agent.store, &agent.tasks, id, &wish, ask, reading).await
+    let slots = if options.caller == Caller::Peer { &agent.peer_reads } else { &agent.serving };
+    // `Busy` must arrive before the caller's deadline, because a timeout counts against the fileserver.
+    let permit = turn_within(slots, "reads", deadline::patience(headers) * 3 / 4).await?;
+    upload_pack::serve(&agent.store, &agent.tasks, id, options, ask, agent.reads.begin(permit)).await
 }
 
 fn git_answer(kind: &'static str, body: Body) -> Response {

@@ -18,7 +18,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use std::sync::Arc;
-use tokio_util::io::StreamReader;
+use tokio_util::io::{ReaderStream, StreamReader};
 
 pub(super) async fn begin(
     State(agent): State<Arc<Agent>>,
@@ -62,6 +62,31 @@ pub(super) async fn pack(
             }
         }
     }))
+}
+
+/// Streams the staged pack of a push, for a replica that joins the push late.
+pub(super) async fn staged_pack(
+    State(agent): State<Arc<Agent>>,
+    Path((id, ingest)): Path<(String, String)>,
+    headers: HeaderMap,
+) -> Result<Body, Answer> {
+    let id = repository(&id)?;
+    agent.admit(&headers, Action::Push, Some(id))?;
+    let Some(objects) = agent.pushes.objects(id, &ingest)? else { return Ok(Body::empty()) };
+    let pack = open_pack(&objects.join("pack")).await.map_err(|error| {
+        Refusal::new(RefusalCode::Failed, format!("cannot open the staged pack of push {ingest}: {error}"))
+    })?;
+    Ok(Body::from_stream(ReaderStream::with_capacity(pack, 128 * 1024)))
+}
+
+async fn open_pack(directory: &std::path::Path) -> std::io::Result<tokio::fs::File> {
+    let mut entries = tokio::fs::read_dir(directory).await?;
+    while let Some(entry) = entries.next_entry().await? {
+        if entry.path().extension().is_some_and(|extension| extension == "pack") {
+            return tokio::fs::File::open(entry.path()).await;
+        }
+    }
+    Err(std::io::ErrorKind::NotFound.into())
 }
 
 pub(super) async fn prepare(

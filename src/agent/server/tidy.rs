@@ -41,7 +41,8 @@ pub(super) async fn repack(
     let (id, admitted) = for_repair(&agent, &id, &headers)?;
     let held = hold_beside(&agent, id, &admitted.grant).await?;
     let seen = agent.epochs.seen(id).await?;
-    content::release_before(&agent.store, id, seen.repair, seen.highest_push());
+    // A fenced epoch is over, even if no later push has arrived.
+    content::release_before(&agent.store, id, seen.repair, seen.pushed.max(seen.push.saturating_add(1)));
     let store = Arc::clone(&agent.store);
     Ok(long::lines(&agent.tasks, held.1.cancel.clone(), move |work| async move {
         let _held = held;

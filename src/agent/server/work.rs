@@ -16,7 +16,7 @@ use crate::model::grant::{Action, Grant};
 use crate::model::id::RepositoryId;
 use crate::model::wire::{
     ChecksumRequest, ImportAnswer, ImportRequest, PackAnswer, Refusal, RefusalCode, ReplicateRequest,
-    ResyncRequest,
+    ResyncRequest, SalvageRequest,
 };
 use axum::Json;
 use axum::body::Body;
@@ -80,6 +80,33 @@ pub(super) async fn resync(
     Ok(long::lines(&agent.tasks, held.1.cancel.clone(), move |work| async move {
         let _held = held;
         content::resync(&store, id, &source, &ask, &work).await
+    }))
+}
+
+pub(super) async fn salvage(
+    State(agent): State<Arc<Agent>>,
+    Path(id): Path<String>,
+    headers: HeaderMap,
+    bytes: Body,
+) -> Result<Response, Answer> {
+    let (id, admitted) = for_repair(&agent, &id, &headers)?;
+    let request: SalvageRequest = body(bytes, LARGEST_BODY).await?;
+    same(id, request.identity.repository)?;
+    let mut sources = Vec::new();
+    for grant in &request.source_grants {
+        sources.push(source(&agent.admission.check(
+            Some(grant),
+            Action::Repair,
+            Some(id),
+            crate::clock::now(),
+        )?)?);
+    }
+    fence(&agent, id, &admitted.grant, Some(request.fence)).await?;
+    let held = hold(&agent, id, &admitted.grant).await?;
+    let store = Arc::clone(&agent.store);
+    Ok(long::lines(&agent.tasks, held.1.cancel.clone(), move |work| async move {
+        let _held = held;
+        content::salvage(&store, &sources, &request, &work).await
     }))
 }
 

@@ -32,6 +32,7 @@ const EXAMPLES: &[(&str, &str)] = &[
     ("repo remove", "trued repo remove team/site --reason 'moved to another fleet'"),
     ("repo adopt", "trued repo adopt team/site --from fs-02 --reason 'its pusher confirmed it'"),
     ("repo undelete", "trued repo undelete team/site --reason 'removed by mistake'"),
+    ("repo scrub", "trued repo scrub team/site --wait --timeout 1h"),
     ("repo rename", "trued repo rename team/site team/www"),
     ("repo set-replicas", "trued repo set-replicas team/site 5 --reason 'read by everybody'"),
     ("fileserver list", "trued fileserver list"),
@@ -128,6 +129,7 @@ fn with_examples(command: Command, path: &str) -> Command {
 pub fn parse(line: impl Iterator<Item = OsString>) -> Result<Arguments, clap::Error> {
     let mut command = command();
     let matches = command.try_get_matches_from_mut(line)?;
+    super::blank::reject(&mut command, &matches)?;
     Arguments::from_arg_matches(&matches).map_err(|error| error.format(&mut command))
 }
 

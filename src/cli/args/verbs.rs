@@ -116,6 +116,20 @@ pub enum RepoVerb {
         /// Its name or number.
         name: String,
     },
+    /// Check every object of every replica now. Corrupt replicas are rebuilt automatically.
+    Scrub {
+        /// Repository name or ID.
+        name: String,
+        /// Wait until the replicas are checked and healthy, then print the results; exit code 3 if one is unreachable.
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this time, with exit code 6. The scrub continues.
+        #[arg(long, requires = "wait", value_parser = super::checked_duration, value_name = "DURATION")]
+        timeout: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: Change,
+    },
     /// Point HEAD at another branch, by the vote of its copies as for a push.
     SetHead {
         /// Its name or number.
@@ -162,7 +176,7 @@ pub enum RepoVerb {
         #[command(flatten)]
         change: Change,
     },
-    /// Give a repository another name.
+    /// Rename a repository. Git clients that use the old name are redirected.
     Rename {
         /// Its name or number.
         name: String,

@@ -5,15 +5,13 @@ use crate::agent::content::{self, Foreign};
 use crate::agent::git::{Git, RunningGit};
 use crate::model::checksum::Target;
 use crate::model::fleet::ObjectFormat;
+use crate::model::push::INITIAL_HEAD;
 use anyhow::Context as _;
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
-
-/// Where git's HEAD points in a repository that nobody pushed to.
-const UNBORN: &str = "refs/heads/main";
 
 /// Longest wait for what git says at once.
 const SOON: Duration = Duration::from_secs(30);
@@ -59,8 +57,8 @@ impl Content {
     pub fn empty(format: ObjectFormat) -> Self {
         Self {
             format,
-            head: Target::Symbolic(UNBORN.to_owned()),
-            text: format!("HEAD ref:{UNBORN}\n").into_bytes(),
+            head: Target::Symbolic(INITIAL_HEAD.to_owned()),
+            text: format!("HEAD ref:{INITIAL_HEAD}\n").into_bytes(),
             tips: Vec::new(),
         }
     }
@@ -95,6 +93,33 @@ impl Source {
     #[must_use]
     pub const fn bytes(&self) -> i64 {
         self.bytes
+    }
+
+    /// Returns a warning if the repository uses Git LFS, or if that cannot be ruled out.
+    pub async fn lfs_warning(&self) -> Option<String> {
+        let finding = match self.uses_lfs().await {
+            Some(false) => return None,
+            Some(true) => "the repository uses Git LFS",
+            None => "the history search for Git LFS usage failed or timed out",
+        };
+        Some(format!(
+            "{finding}; trued imports LFS pointer files but not LFS objects. Keep the objects on a separate LFS server \
+             (lfs.url), or run `git lfs migrate export` before importing"
+        ))
+    }
+
+    async fn uses_lfs(&self) -> Option<bool> {
+        if tree_size(&self.directory.join("lfs/objects"), 2) > 0 {
+            return Some(true);
+        }
+        // Forges and mirrors keep LFS objects elsewhere, so only the attributes reveal them.
+        let search = "log --all --full-history --root -1 --format=%H --no-textconv --no-ext-diff --no-show-signature \
+                      --text -Sfilter=lfs -- .gitattributes */.gitattributes";
+        let arguments = search.split(' ').map(OsString::from).collect();
+        let never = CancellationToken::new();
+        let output =
+            self.git.command(Some(&self.directory), arguments).run(b"", 1 << 10, SOON, &never).await.ok()?;
+        (output.code == Some(0)).then_some(!output.stdout.is_empty())
     }
 
     /// Reads HEAD and all references.

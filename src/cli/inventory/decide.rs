@@ -44,6 +44,7 @@ pub(super) fn decide(id: RepositoryId, copies: &[Copy]) -> Decision {
         return Decision { restored: None, conflicts };
     };
     conflicts.extend(differing(&known, &identity));
+    let is_removed = is_removed(copies, version, &mut conflicts);
     let checksum = definitive(&newest, &mut conflicts);
     let copies = known.iter().map(|(copy, said)| restored(copy, said, version, checksum.as_ref())).collect();
     let held = || known.iter().map(|((_, _, held), _)| held);
@@ -57,9 +58,24 @@ pub(super) fn decide(id: RepositoryId, copies: &[Copy]) -> Decision {
         bytes: held().map(|held| held.bytes).max().unwrap_or(0),
         repair_epoch: held().map(|held| held.epochs.repair).max().unwrap_or(0),
         push_epoch: held().map(|held| held.epochs.push).max().unwrap_or(0),
+        removed: is_removed,
         copies,
     };
     Decision { restored: Some(restored), conflicts }
+}
+
+/// Whether the newest marker records a removal. A later push overrides it: the undelete's marker may have been lost.
+fn is_removed(copies: &[Copy], version: i64, conflicts: &mut Vec<String>) -> bool {
+    let newest = copies.iter().filter_map(|(_, _, held)| held.removal).max_by_key(|marker| marker.changed_at);
+    let Some(removal) = newest.filter(|marker| marker.removed) else { return false };
+    let removed = version <= removal.version;
+    let note = if removed {
+        "was removed and stays removed; `trued repo undelete` restores it"
+    } else {
+        "is marked as removed but has a later push, so it is restored as live"
+    };
+    conflicts.push(note.to_owned());
+    removed
 }
 
 fn restored(copy: &Copy, said: &Identity, version: i64, definitive: Option<&Checksum>) -> RestoredCopy {
@@ -136,7 +152,7 @@ fn most<T: Ord + Clone>(values: impl Iterator<Item = T>) -> Vec<T> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::contents::EpochsAnswer;
+    use crate::model::contents::{EpochsAnswer, RemovalMarker};
     use crate::model::fleet::ObjectFormat;
 
     const ID: RepositoryId = RepositoryId(9);
@@ -156,6 +172,7 @@ mod tests {
             problem: None,
             bytes: 10 * fileserver,
             epochs: EpochsAnswer { repair: fileserver, push: 7 - fileserver },
+            removal: None,
         };
         (FileserverId(fileserver), format!("fs-{fileserver}"), held)
     }
@@ -209,5 +226,17 @@ mod tests {
         assert_eq!(decision.conflicts.len(), 2, "{:?}", decision.conflicts);
         assert_eq!(decision.restored.unwrap().copies.len(), 1);
         assert_eq!(decide(ID, &[mute]).restored, None);
+    }
+
+    #[test]
+    fn the_newest_removal_marker_wins_unless_a_push_followed() {
+        let mut copies = [1, 2, 3].map(|fileserver| copy(fileserver, "a", 4, Some(1)));
+        let mut mark = |index: usize, removed, changed_at, version| {
+            copies[index].2.removal = Some(RemovalMarker { removed, changed_at, version });
+            decide(ID, &copies).restored.unwrap().removed
+        };
+        assert!(!mark(0, true, 10, 3), "version 4 was pushed later");
+        assert!(mark(1, true, 20, 4), "one marker is enough");
+        assert!(!mark(2, false, 30, 4), "undeleted");
     }
 }

@@ -182,6 +182,13 @@ async fn write(room: &Room, batch: Vec<(RepositoryId, Decision)>, report: &mut R
                 conflicts
                     .push("its import is not finished: the same import again goes on with it".to_owned());
             }
+            let removed_on_disk = restored.iter().any(|one| one.id == id && one.removed);
+            if removed_on_disk && row.is_some_and(|row| row.removed_at.is_none()) {
+                conflicts.push(
+                    "is marked as removed on disk but live in the database; run `trued repo remove` again"
+                        .to_owned(),
+                );
+            }
             let newest = restored.iter().find(|one| one.id == id).map_or(0, |one| one.version);
             if let Some(row) = row.filter(|row| row.version < newest) {
                 conflicts.push(format!(

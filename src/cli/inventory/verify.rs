@@ -229,7 +229,7 @@ mod tests {
         let (id, format, name) = (row.id, row.object_format, row.name);
         let identity = Identity { repository: id, name, object_format: format, wanted: 3, version };
         let (problem, epochs) = (None, EpochsAnswer::default());
-        Held { repository: id, identity: Some(identity), checksum, problem, bytes: 1, epochs }
+        Held { repository: id, identity: Some(identity), checksum, problem, bytes: 1, epochs, removal: None }
     }
 
     fn what(replica: Option<&Replica>, held: Option<&Held>) -> Option<&'static str> {

@@ -132,7 +132,10 @@ impl Routing<'_> {
             agents: agents.clone(),
             checksum_key: fleet.checksum_key.clone(),
             router: enrolment.part.name.clone(),
-            settings: push::Settings::of(&config.push),
+            settings: push::Settings {
+                hidden_refs: config.router.hidden_refs.clone(),
+                ..push::Settings::of(&config.push)
+            },
             judge: judge(config, shutdown)?,
             nudge,
             names: OnceLock::new(),
@@ -175,6 +178,8 @@ fn settings(config: &RouterConfig, name: &str, fill_limit: i64) -> Settings {
         gone_after: GONE_AFTER,
         sql_away: config.sql_away,
         remembered: config.remembered,
+        hidden_refs: config.hidden_refs.clone(),
+        send_timeout: config.send_timeout,
         filters: config.filters.clone(),
         creates: config.creates,
         fill_limit,

@@ -3,6 +3,7 @@
 use super::Reader;
 use crate::config::layers::ConfigError;
 use crate::config::value;
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::wire::read::Filter;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -37,6 +38,10 @@ pub struct RouterConfig {
     pub remembered: usize,
     /// Filters that partial clones may ask for.
     pub filters: Vec<Filter>,
+    /// Refs hidden from Git clients.
+    pub hidden_refs: HiddenRefs,
+    /// How long a client may accept no response data before it is disconnected.
+    pub send_timeout: Duration,
     /// Whether everybody may read.
     pub anonymous_reads: bool,
     /// Whether everybody may push, too.
@@ -79,6 +84,8 @@ impl Reader<'_> {
             sql_away: self.duration("router.sql_away")?,
             remembered: self.count("router.remembered")? as usize,
             filters: self.as_kind("router.filters", value::filters)?,
+            hidden_refs: HiddenRefs::parse(&text("router.hide_refs")),
+            send_timeout: self.duration("router.send_timeout")?,
             anonymous_reads: self.as_kind("router.anonymous_reads", value::switch)?,
             anonymous_writes: self.as_kind("router.anonymous_writes", value::switch)?,
             creates: self.count("router.creates")?,

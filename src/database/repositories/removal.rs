@@ -6,6 +6,7 @@
 use super::import::refuse_taken;
 use super::lock;
 use crate::database::purges::bury;
+use crate::database::removal_markers;
 use crate::database::rows::{self, RepositoryRow};
 use crate::database::transaction::{Tx, retrying, within};
 use crate::database::{Database, DatabaseError, Doing, Result, on};
@@ -33,6 +34,8 @@ async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
         .await?
         .filter(|row| row.removed_at.is_none())
         .ok_or_else(|| DatabaseError::Refused(format!("there is no repository {id}")))?;
+    // Otherwise the name would redirect to an earlier, unrelated repository that had it.
+    keep_name(&mut tx, id).await?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::remove */ UPDATE repositories SET removed_at = (SELECT now FROM clock), \
            removed_name = name, name = '@' || CAST(id AS TEXT) WHERE id = $1",
@@ -57,6 +60,7 @@ async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
     )
     .bind(id).execute(c).await.map(drop))
     .doing(doing)?;
+    removal_markers::enqueue(&mut tx, id, true).await?;
     bury(&mut tx, id).await?;
     tx.commit().await?;
     Ok(before)
@@ -81,6 +85,7 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
         .ok_or_else(|| DatabaseError::Refused(format!("repository {id} is not removed, or is gone")))?;
     refuse_not_free(&mut tx, name).await?;
     refuse_purged(&mut tx, id).await?;
+    removal_markers::enqueue(&mut tx, id, false).await?;
     keep_name(&mut tx, id).await?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::undelete */ UPDATE repositories SET removed_at = NULL, removed_name = NULL, name = $2 \
@@ -181,11 +186,16 @@ async fn refuse_not_free(tx: &mut Tx, name: &str) -> Result<()> {
     Ok(())
 }
 
-/// Notes the name that a repository has until now: copies that nobody tells of another go on saying it.
+/// Records the current name as a former name, for redirects and to recognize replicas that still store it.
+/// A removed repository released its name earlier, so it does not become the name's latest owner again.
 async fn keep_name(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     within!(tx, c => sqlx::query(
-        "/* repositories::keep_name */ INSERT INTO former_names (repository_id, name) \
-         SELECT id, COALESCE(removed_name, name) FROM repositories WHERE id = $1 ON CONFLICT DO NOTHING",
+        "/* repositories::keep_name */ INSERT INTO former_names (repository_id, name, generation) \
+         SELECT r.id, COALESCE(r.removed_name, r.name), \
+                COALESCE((SELECT max(n.generation) + 1 FROM former_names n WHERE n.name = r.name), 0) \
+           FROM repositories r WHERE r.id = $1 \
+         ON CONFLICT (repository_id, name) DO UPDATE SET generation = excluded.generation \
+          WHERE excluded.generation > former_names.generation",
     )
     .bind(id).execute(c).await.map(drop))
     .doing("keeping the name that a repository had")

@@ -68,7 +68,7 @@ pub async fn settled(db: &Database) -> Result<()> {
     let Pools::Postgres(server) = db.pools() else { return Ok(()) };
     let (doing, pool) = ("analyzing what was made over a sample", server.pool());
     let text = "/* sample::settled, postgres */ VACUUM (ANALYZE) findings, repositories, replicas";
-    sqlx::query(text).execute(&pool).await.doing(doing)?;
+    server.execute_unbounded(text).await.doing(doing)?;
     // A table that is empty is left out: looked at, it would be believed to stay so, and read whole when it is not.
     let text = "/* sample::any_ended, postgres */ SELECT EXISTS (SELECT 1 FROM attempt_history)";
     if sqlx::query_scalar(text).fetch_one(&pool).await.doing(doing)? {

@@ -167,11 +167,16 @@ pub async fn missed(
     skips_slight: bool,
     limit: i64,
 ) -> Result<Vec<Subject>> {
+    // EXCEPT reads each side once. With stale statistics, an anti-join would evaluate the view once per finding.
     let subjects: Vec<String> = on!(db, p => sqlx::query_scalar(
-        "/* suspects::missed */ SELECT n.subject FROM findings n \
-          WHERE n.goal = $1 AND n.opened_evaluation = $2 AND n.repository_id > $3 AND n.repository_id <= $4 \
-            AND NOT EXISTS (SELECT 1 FROM suspects s WHERE s.repository_id > $3 AND s.repository_id <= $4 \
-                               AND s.repository_id = n.repository_id AND NOT (s.slight AND $6)) \
+        "/* suspects::missed */ WITH missed AS MATERIALIZED ( \
+           SELECT repository_id FROM findings \
+            WHERE goal = $1 AND opened_evaluation = $2 AND repository_id > $3 AND repository_id <= $4 \
+           EXCEPT SELECT repository_id FROM suspects \
+            WHERE repository_id > $3 AND repository_id <= $4 AND NOT (slight AND $6) \
+           ORDER BY repository_id LIMIT $5) \
+         SELECT n.subject FROM missed m CROSS JOIN findings n \
+          WHERE n.repository_id = m.repository_id AND n.goal = $1 AND n.opened_evaluation = $2 \
           ORDER BY n.id LIMIT $5",
     )
     .bind(goal).bind(evaluation).bind(slice.after).bind(slice.until).bind(limit).bind(skips_slight)

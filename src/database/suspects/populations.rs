@@ -3,7 +3,7 @@
 //! Counting reads all there is, which takes minutes at a hundred million replicas: it holds no lock and no lease, and
 //! nobody may wait for it.
 use crate::database::transaction::{Tx, retrying, within};
-use crate::database::{Database, Doing, Result, on};
+use crate::database::{Database, Doing, Engine, Result, on, timeouts};
 
 /// What is wrong with one counter.
 #[derive(Debug, Clone, sqlx::FromRow)]
@@ -22,8 +22,7 @@ pub struct Miscount {
 /// When the engine fails.
 pub async fn count(db: &Database) -> Result<Vec<Miscount>> {
     // A fileserver that never held anything has no counter, and needs none.
-    on!(db, p => sqlx::query_as(
-        "/* suspects::populations */ WITH held (name, value) AS MATERIALIZED ( \
+    let text = "/* suspects::populations */ WITH held (name, value) AS MATERIALIZED ( \
            SELECT 'replicas@' || CAST(f.id AS TEXT), \
                   (SELECT count(*) FROM replicas r WHERE r.fileserver_id = f.id) FROM fileservers f), \
          counted (name, value) AS ( \
@@ -33,10 +32,16 @@ pub async fn count(db: &Database) -> Result<Vec<Miscount>> {
            UNION ALL SELECT 'repositories', count(*) FROM repositories) \
          SELECT n.name, n.value - COALESCE(c.value, 0) AS difference, \
                 (SELECT value FROM counters WHERE name = 'populations_mended') AS corrections \
-           FROM counted n LEFT JOIN counters c ON c.name = n.name WHERE n.value <> COALESCE(c.value, 0)",
-    )
-    .fetch_all(p).await)
-    .doing("counting the populations")
+           FROM counted n LEFT JOIN counters c ON c.name = n.name WHERE n.value <> COALESCE(c.value, 0)";
+    let doing = "counting the populations";
+    if db.engine() == Engine::Sqlite {
+        // A transaction would hold the write lock.
+        return on!(db, p => sqlx::query_as(text).fetch_all(p).await).doing(doing);
+    }
+    let mut tx = timeouts::begin(db, timeouts::BULK).await?;
+    let miscounts = within!(&mut tx, c => sqlx::query_as(text).fetch_all(c).await).doing(doing)?;
+    tx.commit().await?;
+    Ok(miscounts)
 }
 
 /// Adds the differences of one count, and counts each as drift; returns how many. It stops where another has corrected

@@ -165,6 +165,7 @@ on_each_engine! {
                 fileserver_id, version, checksum: Some(sum(1)), in_sync: true, bytes: 10,
             });
             all.push(Restored {
+                removed: false,
                 id: plan.id, name: name.to_owned(), object_format: ObjectFormat::Sha1, wanted: 3, version,
                 checksum: Some(sum(1)), bytes: 10, repair_epoch: 0, push_epoch: 0, copies: copies.collect(),
             });

@@ -129,6 +129,58 @@ on_each_engine! {
         opened(db, id, 1, &on).await;
     }
 
+    async fn the_write_barrier_pauses_pushes_until_it_is_released_or_expires(db) {
+        let on = fileservers(db, 3).await;
+        let row = repository(db, "r", 3, &on).await;
+        let (id, epoch) = (row.id, row.repair_epoch);
+        assert_eq!(pushes::barrier::raise(db, id, epoch - 1).await.unwrap(), None, "a superseded attempt");
+        let until = pushes::barrier::raise(db, id, epoch).await.unwrap().unwrap();
+        pushes::barrier::release(db, id, until - 1).await.unwrap();
+        assert_eq!(wish(db, id, 1, &on).await, Opened::Paused);
+        let standing = pushes::standing(db, id).await.unwrap();
+        assert!(standing.paused && standing.lock.is_none());
+        pushes::barrier::release(db, id, until).await.unwrap();
+        assert!(!pushes::standing(db, id).await.unwrap().paused);
+        make(db, "UPDATE repositories SET write_barrier_until = (SELECT now FROM clock) + 3600000").await;
+        assert!(!pushes::standing(db, id).await.unwrap().paused, "the clock stepped back");
+        make(db, "UPDATE repositories SET write_barrier_until = (SELECT now FROM clock) - 1").await;
+        opened(db, id, 1, &on).await;
+    }
+
+    async fn a_push_between_two_reads_does_not_disqualify_a_source(db) {
+        let on = fileservers(db, 3).await;
+        let before = repository(db, "r", 3, &on).await;
+        let open = opened(db, before.id, 1, &on).await;
+        pushes::commit(db, closing(before.id, &open), &sum(2), &on[..2], 0).await.unwrap();
+        assert!(replica(db, before.id, on[0]).await.is_authoritative(&before));
+        assert!(!replica(db, before.id, on[2]).await.is_authoritative(&before));
+    }
+
+    async fn probes_report_only_changes_that_a_goal_has_not_seen(db) {
+        use crate::database::{inventory, triggers};
+        let on = fileservers(db, 3).await;
+        let id = repository(db, "r", 3, &on).await.id;
+        let probe = async |since| [
+            triggers::replica_stale(db, since).await.unwrap(),
+            triggers::replica_flagged(db, since).await.unwrap(),
+            triggers::push_burst(db, since).await.unwrap(),
+        ];
+        let since = triggers::unseen_since(db, "g", 60_000).await.unwrap();
+        assert_eq!(probe(since).await, [false; 3]);
+        for version in 1..=21 {
+            let open = opened(db, id, version, &on).await;
+            pushes::commit(db, closing(id, &open), &sum(2), &on[..2], 0).await.unwrap();
+        }
+        inventory::doubt(db, id, on[0]).await.unwrap();
+        assert_eq!(probe(since).await, [true; 3]);
+        assert!(!triggers::repaired_under_load(db, "g", since).await.unwrap());
+        assert!(!triggers::repaired_in_small_backlog(db, "g", since).await.unwrap());
+        let later = number(db, "SELECT now FROM clock").await;
+        assert_eq!(probe(later).await, [false; 3]);
+        make(db, "UPDATE fileservers SET health_since = (SELECT now FROM clock) + 1").await;
+        assert_eq!(probe(later).await, [true, false, false], "the fileserver came back");
+    }
+
     async fn two_routers_that_open_at_once_open_one(db) {
         let on = fileservers(db, 3).await;
         let id = repository(db, "r", 3, &on).await.id;

@@ -3,7 +3,7 @@
 use super::{fileservers, make, number, on_each_engine, repository, sum};
 use crate::database::inventory::{Differences, record};
 use crate::database::rebuild::{Restored, RestoredCopy, restore};
-use crate::database::repositories;
+use crate::database::{removal_markers, repositories};
 use crate::model::fleet::ObjectFormat;
 use crate::model::id::{FileserverId, RepositoryId};
 
@@ -25,11 +25,43 @@ fn restored(id: i64, name: &str, on: &[FileserverId]) -> Restored {
         bytes: 5,
         repair_epoch: 3,
         push_epoch: 4,
+        removed: false,
         copies: copies.collect(),
     }
 }
 
 on_each_engine! {
+    async fn a_removed_repository_is_restored_as_removed_and_can_be_undeleted(db) {
+        let on = fileservers(db, 2).await;
+        let all = [Restored { removed: true, ..restored(900, "dup", &on) }, restored(901, "dup", &on)];
+        assert!(restore(db, &all, false).await.expect("restored").renamed.is_empty());
+        assert_eq!(number(db, "SELECT id FROM repositories WHERE name = 'dup' AND removed_at IS NULL").await, 901);
+        assert_eq!(number(db, "SELECT count(*) FROM replicas WHERE state = 'removing'").await, 2);
+        let removed = repositories::removed_by_name(db, "dup").await.expect("read");
+        repositories::undelete(db, removed[0].id, "old").await.expect("undeleted");
+    }
+
+    async fn acknowledging_a_removal_marker_keeps_a_later_undelete_queued(db) {
+        let on = fileservers(db, 2).await;
+        let id = repository(db, "a", 2, &on).await.id;
+        repositories::remove(db, id).await.expect("removed");
+        let removals = removal_markers::pending(db, id..=id).await.expect("read");
+        repositories::undelete(db, id, "a").await.expect("undeleted");
+        removal_markers::acknowledge(db, &removals[0]).await.expect("acknowledged");
+        let undeletes = removal_markers::pending(db, id..=id).await.expect("read");
+        assert_eq!(undeletes.len(), 2);
+        for pending in &undeletes {
+            assert!(!pending.marker.removed && pending.marker.changed_at > removals[0].marker.changed_at);
+            removal_markers::acknowledge(db, pending).await.expect("acknowledged");
+        }
+        assert_eq!(number(db, "SELECT count(*) FROM removal_markers").await, 0);
+
+        repositories::remove(db, id).await.expect("removed");
+        make(db, "DELETE FROM replicas WHERE fileserver_id = 1").await;
+        removal_markers::prune(db).await.expect("pruned");
+        assert_eq!(number(db, "SELECT count(*) FROM removal_markers").await, 1);
+    }
+
     async fn what_nothing_knows_is_made_together_and_each_name_is_given_once(db) {
         let on = fileservers(db, 2).await;
         let there = repository(db, "there", 2, &on).await;

@@ -2,7 +2,7 @@
 
 use super::{fileservers, make, number, on_each_engine, repository};
 use crate::database::repositories;
-use crate::database::routing::{Observed, by_name, observe, voices};
+use crate::database::routing::{Observed, by_name, observe, resolve, voices};
 use crate::model::fleet::{Health, Intent, ReplicaState};
 use crate::model::id::FileserverId;
 
@@ -38,6 +38,21 @@ on_each_engine! {
         assert_eq!(found("it", "it").await, Some((bare.id, 0)), "it is there, and cannot be read");
         repositories::remove(db, bare.id).await.expect("removed");
         assert_eq!(found("it", "it").await, None);
+    }
+
+    async fn a_former_name_resolves_to_its_latest_owner(db) {
+        let on = fileservers(db, 1).await;
+        let target = async || resolve(db, "a.git", "a").await.expect("read").map(|route| route.name);
+        let first = repository(db, "a", 1, &on).await.id;
+        let second = repository(db, "x", 1, &on).await.id;
+        for (id, name) in [(first, "b"), (first, "c"), (second, "a"), (second, "y"), (first, "a"), (first, "d"), (second, "a")] {
+            repositories::rename(db, id, name).await.expect("renamed");
+            assert_eq!(target().await.as_deref(), Some(name));
+        }
+        repositories::remove(db, second).await.expect("removed");
+        assert_eq!(target().await, None, "clients of a removed repository must not reach another one");
+        repositories::undelete(db, second, "z").await.expect("restored");
+        assert_eq!(target().await.as_deref(), Some("z"));
     }
 
     async fn observations_are_one_row_for_each_pair_and_old_ones_are_not_heard(db) {

@@ -3,7 +3,7 @@
 use super::{evaluate, fileservers, make, number, on_each_engine, repository, repository_rows};
 use crate::database::suspects::{Refreshed, audit, populations, refresh};
 use crate::database::transaction::{Tx, within};
-use crate::database::{Database, Engine, Pools};
+use crate::database::{Database, Engine, Pools, timeouts};
 use crate::model::finding::Subject;
 use crate::model::id::RepositoryId;
 
@@ -159,6 +159,36 @@ on_each_engine! {
         assert_eq!((slight().await, suspect(db).await), (0, 2), "well again, and in the slice");
         make(db, "UPDATE fileservers SET health = 'offline' WHERE id = 1").await;
         assert_eq!(slight().await, 0, "nor is drift slight");
+    }
+
+    async fn a_runaway_statement_times_out_and_the_default_timeout_returns(db) {
+        let endless = "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i FROM n) SELECT count(*) FROM n";
+        let mut tx = timeouts::begin(db, std::time::Duration::from_millis(100)).await.expect("begun");
+        let error = within!(&mut tx, c => sqlx::query(endless).execute(c).await.map(drop)).unwrap_err().to_string();
+        assert!(error.contains("statement timeout") || error.contains("interrupted"), "{error}");
+        drop(tx);
+        make(db, "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) SELECT count(*) FROM n").await;
+        if db.engine() == Engine::Postgres {
+            let setting = "SELECT CAST(setting AS BIGINT) FROM pg_settings WHERE name = 'statement_timeout'";
+            assert_eq!(number(db, setting).await, 120_000);
+        }
+    }
+
+    // A quadratic plan exceeds the statement timeout at this size.
+    async fn the_drift_check_completes_when_statistics_predate_a_flood_of_findings(db) {
+        let evaluation = evaluate(db, "a", &[]).await.evaluation;
+        make(db, "ANALYZE").await;
+        make(db, "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 50000) \
+            INSERT INTO repositories (id, name, object_format, wanted, seats, version, created_at) \
+            SELECT i, 'r' || i, 'sha1', 3, 3, 1, 1 FROM n").await;
+        make(db, "INSERT INTO findings (goal, subject, repository_id, lane, priority, hints, evidence, opened_at, \
+                opened_evaluation, state, next_at) \
+            SELECT 'a', 'repository:' || id, id, 0, 1, '{}', '{}', 1, (SELECT max(id) FROM evaluations), 'waiting', 1 \
+              FROM repositories").await;
+        make(db, "UPDATE repositories SET replica_count = 3, rack_count = 3 WHERE id = 7").await;
+        let slice = audit::Slice { after: 0, until: i64::MAX, mended: 0 };
+        let missed = audit::missed(db, "a", evaluation, slice, false, 100).await.expect("completed");
+        assert_eq!(missed, [Subject::Repository(RepositoryId(7))]);
     }
 
     async fn what_the_view_gives_is_not_drift(db) {

@@ -1,7 +1,7 @@
 use super::*;
 use crate::model::attempt::Step;
 use crate::model::finding::Subject;
-use crate::model::fleet::{Health, ReplicaState};
+use crate::model::fleet::{Health, Intent, ReplicaState};
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::repair::testing::{about_replica, attempt, finding, fleet, repair, repository, wants_copy};
 use proptest::prelude::*;
@@ -50,7 +50,8 @@ impl World {
     fn stale(mut self, id: i64, on: i64) -> Self {
         let view = self.fleet.repositories.get_mut(&RepositoryId(id)).unwrap();
         let replica = view.replicas.iter_mut().find(|one| one.fileserver_id.0 == on).unwrap();
-        (replica.in_sync, replica.checksum) = (false, None);
+        (replica.in_sync, replica.checksum) =
+            (false, Some(crate::model::checksum::Checksum { key: 1, sum: [9; 32] }));
         self
     }
 
@@ -253,12 +254,78 @@ fn a_verification_yields_to_a_more_urgent_repair_of_its_repository_only_if_that_
         "replicas-suffice repository:1: attempt 901 is to yield\n\
          replicas-verified replica:1:2: another attempt works on this repository (until 6000)"
     );
-    world.findings[0].priority = 50;
+    (world.findings[0].priority, world.findings[0].tries) = (50, TIRED_AFTER);
     assert!(world.told(1).starts_with("replicas-suffice repository:1: another attempt works"));
     world.findings[0].lane = Lane::Last;
     assert!(world.told(1).starts_with("replicas-suffice repository:1: attempt 901"));
     world.fleet.fileservers.get_mut(&FileserverId(3)).unwrap().health = Health::Offline;
     assert!(world.told(1).starts_with("replicas-suffice repository:1: no fileserver may take"));
+}
+
+fn deep_check(id: i64, fileserver: i64) -> Finding {
+    Finding { priority: 600, ..about_replica(id, Step::Verify, 1, fileserver) }
+}
+
+fn preemptions(world: &World) -> usize {
+    world.admit(1).iter().filter(|decision| matches!(decision, Admission::Yield { .. })).count()
+}
+
+#[test]
+fn restoring_redundancy_preempts_a_higher_priority_check_until_it_keeps_failing() {
+    for restore in [about_replica(3, Step::Resync, 1, 3), wants_copy(3, 1)] {
+        let world = World::new(4, 4).with(1, &[1, 2, 3]).stale(1, 3).finds(restore).finds(deep_check(2, 2));
+        assert!(matches!(world.admit(1)[0], Admission::Admit { finding: 0, .. }), "{}", world.told(1));
+        let mut world = world.runs(&deep_check(1, 1), 1);
+        assert!(matches!(world.admit(1)[0], Admission::Yield { finding: 0, .. }), "{}", world.told(1));
+        world.findings[0].tries = TIRED_AFTER;
+        assert_eq!(preemptions(&world), 0);
+    }
+}
+
+#[test]
+fn verifying_a_missing_replica_preempts_a_deep_check_of_its_sibling() {
+    let mut world = World::new(3, 3).with(1, &[1, 2, 3]).runs(&deep_check(1, 1), 1).finds(deep_check(2, 2));
+    assert_eq!(preemptions(&world), 0);
+    world.findings[0].priority = 650;
+    assert_eq!(preemptions(&world), 1);
+}
+
+#[test]
+fn a_repair_that_would_not_run_does_not_cancel_maintenance() {
+    let mut world = World::new(3, 3).limits(|repair| repair.throttle.in_flight = 1);
+    for id in 1..=3 {
+        world = world.with(id, &[1, 2, 3]).runs(&about_replica(id, Step::Repack, id, 1), 1);
+        world = world.finds(about_replica(10 + id, Step::Resync, id, 3));
+    }
+    assert_eq!(preemptions(&world), 0, "the replicas have caught up already");
+    assert_eq!(preemptions(&world.stale(1, 3).stale(2, 3).stale(3, 3)), 1, "there is one free slot");
+}
+
+#[test]
+fn no_source_serves_more_than_one_and_a_half_times_the_mean_during_an_evacuation() {
+    const REPOSITORIES: u32 = 120;
+    for (racks, finished_per_round) in [(3, 1), (3, 99), (4, 3), (7, 1), (7, 99)] {
+        let mut world = World::new(racks, 7);
+        let evacuating = world.fleet.fileservers.get_mut(&FileserverId(1)).unwrap();
+        (evacuating.intent, evacuating.counts) = (Intent::Evacuate, false);
+        let placements = (2..=7).flat_map(|a| (a + 1..=7).map(move |b| [1, a, b]));
+        let placements = placements.filter(|on| BTreeSet::from(on.map(|id| id % racks)).len() == 3);
+        for (id, on) in (1..=i64::from(REPOSITORIES)).zip(placements.cycle()) {
+            world = world.with(id, &on).finds(wants_copy(id, id));
+        }
+        for seed in 0..u64::from(REPOSITORIES) {
+            for decision in world.admit(seed) {
+                let Admission::Admit { finding, plan } = decision else { continue };
+                *world.fleet.recent_sources.slot(plan.source_id.unwrap()) += 1;
+                world.running.push(attempt(world.findings[finding].id.0, &world.findings[finding], plan));
+            }
+            world.findings.retain(|finding| world.running.iter().all(|live| live.finding_id != finding.id));
+            world.running.drain(..world.running.len().min(finished_per_round));
+        }
+        assert!(world.findings.is_empty());
+        let served: Vec<u32> = (1..=7).map(|id| world.fleet.recent_sources.get(FileserverId(id))).collect();
+        assert!(served.iter().all(|count| count * 7 * 2 <= REPOSITORIES * 3), "{racks} racks: {served:?}");
+    }
 }
 
 // Two diagnoses of one subject: the useless one won for ever, elsewhere.

@@ -102,7 +102,8 @@ async fn each_call_of_a_push_shows_a_grant_for_just_that() {
         wanted: 3,
         version: 4,
     };
-    let ask = ResyncRequest { identity, fence: Some(8), bytes_per_second: 0, rebuild: false };
+    let ask =
+        ResyncRequest { identity, fence: Some(8), bytes_per_second: 0, rebuild: false, incremental: false };
     let (watch, _told) = watched();
     agents.bring(to, &other, ID, 9, &ask, &watch).await.unwrap();
     let below = "/v1/repositories/7";

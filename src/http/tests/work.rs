@@ -327,3 +327,18 @@ async fn a_fileserver_is_meant_by_its_name_before_another_is_by_its_number() {
     assert!(page.as_str().unwrap().contains("<title>0-a"), "{page}");
     fixture.scratch.close().await;
 }
+
+#[tokio::test]
+async fn a_blank_filter_is_rejected_instead_of_matching_everything() {
+    let fixture = fixture().await;
+    for filter in
+        ["backlog/ids?goal", "backlog/ids?fileserver", "backlog?state", "audit?who", "drains?fileservers"]
+    {
+        for blank in ["", "=", "=+", "=%09"] {
+            let (status, body) = fixture.ask("GET", &format!("/api/v1/{filter}{blank}"), None).await;
+            assert_eq!(status, StatusCode::BAD_REQUEST, "{filter}{blank}: {body}");
+        }
+    }
+    assert_eq!(fixture.ask("GET", "/api/v1/drains?fileservers=,", None).await.0, StatusCode::NOT_FOUND);
+    fixture.scratch.close().await;
+}

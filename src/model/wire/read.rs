@@ -1,12 +1,137 @@
-//! What a request for a read says beside its grant: how long its caller waits, and which filters it may use.
+//! The read protocol between routers and agents: request headers, response frames and failure reports.
 
 use crate::words;
+use bytes::Bytes;
+use serde::{Deserialize, Serialize};
 
 /// How many milliseconds the caller still waits for the first byte. Whoever passes a request on sends less.
 pub const DEADLINE_HEADER: &str = "trued-deadline-ms";
 
 /// Kinds of filters that a fetch may ask for, separated by spaces; absent: none.
 pub const FILTERS_HEADER: &str = "trued-filters";
+
+/// Refs to omit from advertisements, as encoded by [`crate::model::hidden_refs::HiddenRefs::to_header`].
+pub const HIDE_REFS_HEADER: &str = "trued-hide-refs";
+
+/// Requests a response made of [`Frame`]s. Without this header the response is plain Git smart HTTP.
+pub const FRAMED_HEADER: &str = "trued-framed";
+
+/// After more than this many bytes of git output, the router closes the connection instead of reusing it, and the
+/// agent waits for that. If the agent closed first, its kernel could discard the tail before a slow client needs it.
+pub const ROUTER_CLOSES_AFTER: usize = 256 * 1024;
+
+/// The git command that serves a read.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum ReadService {
+    /// Clones, fetches and ref listings.
+    #[default]
+    UploadPack,
+    /// `git archive --remote`.
+    UploadArchive,
+}
+
+impl ReadService {
+    /// Returns the last segment of the service's URL.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::UploadPack => "git-upload-pack",
+            Self::UploadArchive => "git-upload-archive",
+        }
+    }
+
+    /// Returns the content type of requests.
+    #[must_use]
+    pub const fn request_type(self) -> &'static str {
+        match self {
+            Self::UploadPack => "application/x-git-upload-pack-request",
+            Self::UploadArchive => "application/x-git-upload-archive-request",
+        }
+    }
+
+    /// Returns the content type of responses.
+    #[must_use]
+    pub const fn result_type(self) -> &'static str {
+        match self {
+            Self::UploadPack => "application/x-git-upload-pack-result",
+            Self::UploadArchive => "application/x-git-upload-archive-result",
+        }
+    }
+}
+
+/// One unit of a framed response: a tag byte, a big-endian 64-bit length and the payload.
+///
+/// A complete response ends with exactly one [`Frame::Exit`]. This distinguishes a git failure from a lost connection.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Frame {
+    /// Bytes to forward to the client.
+    Data(Bytes),
+    /// Git's result, encoded as JSON.
+    Exit(Result<(), GitFailure>),
+}
+
+impl Frame {
+    /// Maximum payload length in bytes.
+    pub const MAX_PAYLOAD: usize = 4 << 20;
+
+    /// Encodes the frame as its header and its payload.
+    #[must_use]
+    pub fn encode(self) -> [Bytes; 2] {
+        let (tag, payload) = match self {
+            Self::Data(data) => (b'D', data),
+            Self::Exit(result) => (b'X', serde_json::to_vec(&result).unwrap_or_default().into()),
+        };
+        [std::iter::once(tag).chain((payload.len() as u64).to_be_bytes()).collect(), payload]
+    }
+
+    /// Decodes a frame. Returns `None` for an unknown tag or an invalid payload.
+    #[must_use]
+    pub fn decode(tag: u8, payload: Bytes) -> Option<Self> {
+        match tag {
+            b'D' => Some(Self::Data(payload)),
+            b'X' => serde_json::from_slice(&payload).ok().map(Self::Exit),
+            _ => None,
+        }
+    }
+}
+
+/// A read that git did not complete. It is never evidence against the fileserver.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct GitFailure {
+    /// The agent's observation.
+    pub kind: FailureKind,
+    /// Git's standard error, or the agent's reason for stopping git.
+    pub reason: String,
+}
+
+/// How a read failed.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub enum FailureKind {
+    /// The request body was incomplete, too large or invalid gzip.
+    BadBody,
+    /// The agent proved that no replica can serve the request.
+    InvalidRequest,
+    /// Git rejected the request in the protocol, for example for an unknown object. Healthy replicas can disagree:
+    /// they keep different unreachable objects, and a push does not reach all of them at the same instant.
+    Rejected,
+    /// Git was killed, timed out or ran out of resources.
+    Interrupted,
+    /// Git accepted the request and failed while producing the pack or archive.
+    Transfer,
+    /// Any other non-zero exit.
+    Other,
+}
+
+/// A router's report that a replica may be corrupt.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(tag = "evidence", rename_all = "kebab-case")]
+pub enum FailureReport {
+    /// Another replica served the same request. The agent flags its replica for verification.
+    ServedElsewhere,
+    /// The request may be at fault. The agent flags its replica only if a read test fails too.
+    Inconclusive,
+}
 
 words!(
     /// A kind of filter that a partial clone may ask for, as git names it.

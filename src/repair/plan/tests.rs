@@ -62,6 +62,24 @@ fn a_flag_in_sync_without_the_definitive_checksum_is_no_source() {
 }
 
 #[test]
+fn salvage_is_planned_a_limited_number_of_times_and_only_without_a_healthy_replica() {
+    let planned = |corrupt: usize, tries| {
+        let mut view = repository(1, &[1, 2, 3]);
+        for replica in &mut view.replicas[..corrupt] {
+            (replica.in_sync, replica.checksum) = (false, None);
+        }
+        let mut fleet = fleet_with(3, 3, view);
+        at(&mut fleet, 3).health = Health::Offline;
+        let mut finding = about_replica(1, Step::Resync, 1, 1);
+        finding.tries = tries;
+        plan(&finding, &repair(Step::Resync), &fleet, 1).map(|plan| plan.source_id)
+    };
+    assert_eq!(planned(2, 0), Err(Deferral::NoSource));
+    assert_eq!(planned(3, 0), Ok(None));
+    assert!(matches!(planned(3, super::MAX_SALVAGE_TRIES), Err(Deferral::Stuck { .. })));
+}
+
+#[test]
 fn an_evacuating_fileserver_is_a_good_source_and_a_quiesced_one_the_last_resort() {
     let mut fleet = fleet_with(4, 4, repository(1, &[1, 2]));
     at(&mut fleet, 1).intent = Intent::Quiesce;

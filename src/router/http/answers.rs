@@ -1,8 +1,10 @@
 //! Answers other than git's own: short plain text, which git shows after `remote:`.
 
+use crate::model::wire::read::ReadService;
 use axum::body::Body;
-use axum::http::{HeaderValue, Method, StatusCode, header};
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 
 /// What of git's an answer is.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -10,7 +12,7 @@ pub enum Kind {
     /// References, or the capabilities of protocol 2.
     Advertisement,
     /// The answer to a request.
-    Result,
+    Result(ReadService),
 }
 
 /// Git's own words to a reader; never to be kept by anybody between.
@@ -18,7 +20,7 @@ pub enum Kind {
 pub fn git(kind: Kind, body: Body) -> Response {
     let kind = match kind {
         Kind::Advertisement => "application/x-git-upload-pack-advertisement",
-        Kind::Result => "application/x-git-upload-pack-result",
+        Kind::Result(service) => service.result_type(),
     };
     let headers = [
         (header::CONTENT_TYPE, kind),
@@ -38,6 +40,18 @@ fn text(status: StatusCode, words: &str) -> Response {
 #[must_use]
 pub fn not_found() -> Response {
     text(StatusCode::NOT_FOUND, "there is no such repository here")
+}
+
+/// Redirects the `info/refs` request at `uri` to the repository's current `name` (HTTP 301, not cacheable).
+#[must_use]
+pub fn renamed(uri: &Uri, name: &str) -> Response {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+    // A relative location keeps the scheme, host and path prefix of a proxy. `.git` is not appended, because
+    // `NAME.git` may be another repository.
+    let root = "../".repeat(uri.path().matches('/').count().saturating_sub(1));
+    let (path, query) = (utf8_percent_encode(name, ESCAPED), uri.query().unwrap_or_default());
+    let message = text(StatusCode::MOVED_PERMANENTLY, &format!("repository was renamed to {name}"));
+    ([(header::LOCATION, format!("{root}{path}/info/refs?{query}"))], message).into_response()
 }
 
 /// Credentials are needed, or these are nobody's.
@@ -79,7 +93,9 @@ pub fn unavailable(why: &str, seconds: u16) -> Response {
 #[must_use]
 pub fn method_not_allowed(allowed: &Method) -> Response {
     let mut answer = text(StatusCode::METHOD_NOT_ALLOWED, "no such method for this address");
-    if let Ok(allowed) = HeaderValue::from_str(allowed.as_str()) {
+    if let Ok(allowed) =
+        HeaderValue::from_str(if allowed == Method::GET { "GET, HEAD" } else { allowed.as_str() })
+    {
         answer.headers_mut().insert(header::ALLOW, allowed);
     }
     answer

@@ -2,19 +2,18 @@
 //!
 //! A stream that breaks ends the connection instead of the body: git then says that the other end hung up.
 
-use crate::router::reads::{Begun, Following};
+use crate::model::wire::read::FailureKind;
+use crate::router::reads::{Begun, Remainder, ResponseStream};
 use crate::telemetry::metrics::router::RouterMetrics;
 use axum::body::Body;
 use bytes::Bytes;
-use futures::StreamExt as _;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// An agent that sends nothing for this long in the middle of an answer is given up; git says that it is alive every
-/// five seconds.
-const SILENT: Duration = Duration::from_secs(90);
+/// Time for git's error message to reach the client before the connection is aborted, which discards unsent data.
+const ABORT_DELAY: Duration = Duration::from_millis(200);
 
 /// A read that is counted once, and holds its place among those that run.
 #[derive(Debug)]
@@ -56,19 +55,24 @@ impl Drop for Counted {
 /// The body of a read that began.
 pub fn of(begun: Begun, mut counted: Counted) -> Body {
     let Begun { head, rest, .. } = begun;
-    let Some(rest) = rest else {
-        let whole: Vec<u8> = head.concat();
-        counted.metrics.bytes(whole.len());
-        counted.note("served");
-        return Body::from(whole);
+    let outcome = match rest {
+        Remainder::Complete => "served",
+        Remainder::Failed(FailureKind::Transfer | FailureKind::Interrupted) => "broken",
+        Remainder::Failed(_) => "refused",
+        Remainder::Streaming(rest) => {
+            let passing = Passing { head: head.into_iter(), rest: Some(rest), counted };
+            return Body::from_stream(futures::stream::unfold(passing, Passing::next));
+        }
     };
-    let passing = Passing { head: head.into_iter(), rest: Some(rest), counted };
-    Body::from_stream(futures::stream::unfold(passing, Passing::next))
+    let whole: Vec<u8> = head.concat();
+    counted.metrics.bytes(whole.len());
+    counted.note(outcome);
+    Body::from(whole)
 }
 
 struct Passing {
     head: std::vec::IntoIter<Bytes>,
-    rest: Option<Following>,
+    rest: Option<Box<ResponseStream>>,
     counted: Counted,
 }
 
@@ -79,22 +83,22 @@ impl Passing {
             return Some((Ok(block), self));
         }
         let mut rest = self.rest.take()?;
-        let why = match tokio::time::timeout(SILENT, rest.blocks.next()).await {
-            Ok(Some(Ok(block))) => {
+        match rest.next_block().await {
+            Ok(Some(block)) => {
                 self.counted.metrics.bytes(block.len());
                 self.rest = Some(rest);
-                return Some((Ok(block), self));
+                Some((Ok(block), self))
             }
             Ok(None) => {
                 self.counted.note("served");
-                return None;
+                None
             }
-            Ok(Some(Err(error))) => error.to_string(),
-            Err(_) => "the fileserver fell silent".to_owned(),
-        };
-        tracing::warn!(why, "a read broke off");
-        rest.trying.broke();
-        self.counted.note("broken");
-        Some((Err(io::Error::other(why)), self))
+            Err(error) => {
+                tracing::warn!(%error, "read failed after the response started");
+                self.counted.note("broken");
+                tokio::time::sleep(ABORT_DELAY).await;
+                Some((Err(error), self))
+            }
+        }
     }
 }

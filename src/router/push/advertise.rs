@@ -8,6 +8,7 @@ use super::{AWAY, Answer, Pushing, line};
 use crate::database::pushes;
 use crate::model::checksum::Target;
 use crate::model::fleet::ObjectFormat;
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
 use crate::model::push::Listing;
 use crate::model::wire::push::RefName;
@@ -64,7 +65,8 @@ async fn show(pushing: &Pushing, repository: RepositoryId, version: u8) -> Answe
             return Answer::whole(
                 200,
                 TYPE,
-                body(&shown.listing, view.repository.object_format, version).freeze(),
+                body(&shown.listing, view.repository.object_format, version, &pushing.settings.hidden_refs)
+                    .freeze(),
             );
         }
         if std::mem::take(&mut is_first) && is_lost(pushing, repository).await {
@@ -91,7 +93,7 @@ fn not_shown(ahead: Option<String>, waited: Duration) -> String {
 #[must_use]
 pub fn advertise_nothing(version: u8) -> Answer {
     let nothing = Listing { head: Target::Symbolic(String::new()), references: BTreeMap::new() };
-    Answer::whole(200, TYPE, body(&nothing, ObjectFormat::Sha1, version).freeze())
+    Answer::whole(200, TYPE, body(&nothing, ObjectFormat::Sha1, version, &HiddenRefs::default()).freeze())
 }
 
 /// Whether waiting cannot help: nobody pushes, the database went back. Not known is no.
@@ -99,7 +101,7 @@ async fn is_lost(pushing: &Pushing, repository: RepositoryId) -> bool {
     pushes::is_history_lost(&pushing.database, repository).await.unwrap_or(false)
 }
 
-fn body(listing: &Listing, format: ObjectFormat, version: u8) -> BytesMut {
+fn body(listing: &Listing, format: ObjectFormat, version: u8, hidden_refs: &HiddenRefs) -> BytesMut {
     let mut text = BytesMut::new();
     encode(&mut text, b"# service=git-receive-pack\n");
     flush(&mut text);
@@ -107,7 +109,7 @@ fn body(listing: &Listing, format: ObjectFormat, version: u8) -> BytesMut {
         encode(&mut text, b"version 1\n");
     }
     let mut words = Some(capabilities(format));
-    for (name, oid) in visible(listing) {
+    for (name, oid) in visible(listing).filter(|(name, _)| !hidden_refs.hides(&name.0)) {
         reference(&mut text, &oid, &name.0, words.take());
     }
     if let Some(words) = words {
@@ -166,7 +168,7 @@ mod tests {
             "HEAD ref:refs/heads/main\n{} refs/heads/main\nref:refs/heads/main refs/heads/same\nref:refs/heads/gone refs/heads/x\n",
             oid("a")
         );
-        let shown = body(&listing(&text), ObjectFormat::Sha1, 0);
+        let shown = body(&listing(&text), ObjectFormat::Sha1, 0, &HiddenRefs::default());
         let shown = String::from_utf8(shown.to_vec()).unwrap();
         assert!(shown.starts_with("001f# service=git-receive-pack\n0000"), "{shown}");
         assert!(shown.contains(&format!("{} refs/heads/main\0 report-status", oid("a"))), "{shown}");
@@ -179,7 +181,8 @@ mod tests {
 
     #[test]
     fn an_empty_repository_shows_what_may_be_asked_for() {
-        let shown = body(&listing("HEAD ref:refs/heads/main\n"), ObjectFormat::Sha1, 1);
+        let shown =
+            body(&listing("HEAD ref:refs/heads/main\n"), ObjectFormat::Sha1, 1, &HiddenRefs::default());
         let shown = String::from_utf8(shown.to_vec()).unwrap();
         assert!(shown.contains("000eversion 1\n"), "{shown}");
         assert!(shown.contains(&format!("{} capabilities^{{}}\0 report-status", oid("0"))), "{shown}");

@@ -1,7 +1,7 @@
 //! What a client asks of receive-pack: commands, capabilities, push options.
 //!
 //! Only grammar is judged here, and how much there is; whether a command stands is decided against
-//! the references. Shallow pushes and signed ones are refused with a sentence: they were not advertised.
+//! the references. Signed pushes are not advertised and are rejected.
 
 use super::pktline::{Incoming, Packet, PacketError};
 use crate::model::checksum::Target;
@@ -15,13 +15,12 @@ use std::collections::BTreeSet;
 pub struct Bounds {
     /// Commands in one push.
     pub commands: usize,
-    /// Bytes of all commands and options together.
+    /// Total bytes of command and shallow lines.
     pub bytes: usize,
 }
 
-/// Most options of one push, and the longest of them: what a program could want to know fits in.
-const OPTIONS: usize = 64;
-const LONGEST_OPTION: usize = 4 * 1024;
+/// Limit on the total size of a push's options, in bytes on the wire.
+const MAX_OPTION_BYTES: usize = 1 << 20;
 
 /// How the client wants to be told.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -33,21 +32,21 @@ pub struct Wishes {
     pub side_band: bool,
     /// All references or none.
     pub atomic: bool,
-    /// It wants no words for people.
-    pub quiet: bool,
     /// Options follow the commands.
     pub(super) options: bool,
 }
 
 /// A push as the client asks for it. The pack follows in the body, unless nothing but deletions is asked for.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Asked {
     /// In the client's order.
     pub commands: Vec<Command>,
     /// How it wants to be told.
     pub wishes: Wishes,
-    /// Its options.
+    /// Push options. Invalid UTF-8 is replaced with U+FFFD, because the pre-receive hook receives them as JSON.
     pub options: Vec<String>,
+    /// Whether the client is a shallow clone.
+    pub shallow: bool,
     /// No client asks for it: HEAD and symbolic references may be changed.
     pub by_server: bool,
 }
@@ -126,6 +125,7 @@ struct Reading {
     format: Option<ObjectFormat>,
     bounds: Bounds,
     bytes: usize,
+    option_bytes: usize,
     first: bool,
     refused: Option<String>,
     asked: Asked,
@@ -133,9 +133,15 @@ struct Reading {
 
 impl Reading {
     fn new(format: Option<ObjectFormat>, bounds: Bounds) -> Self {
-        let asked =
-            Asked { commands: Vec::new(), wishes: Wishes::default(), options: Vec::new(), by_server: false };
-        Self { format, bounds, bytes: 0, first: true, refused: None, asked }
+        Self {
+            format,
+            bounds,
+            bytes: 0,
+            option_bytes: 0,
+            first: true,
+            refused: None,
+            asked: Asked::default(),
+        }
     }
 
     async fn all(&mut self, body: &mut Incoming) -> Result<(), CommandsError> {
@@ -153,8 +159,12 @@ impl Reading {
     fn line(&mut self, line: &[u8]) -> Result<(), CommandsError> {
         self.count(line)?;
         let line = line.strip_suffix(b"\n").unwrap_or(line);
-        if line.starts_with(b"shallow ") {
-            self.refuse("pushes from a shallow clone are not taken here: fetch its history first");
+        if let Some(oid) = line.strip_prefix(b"shallow ") {
+            if ![40, 64].contains(&oid.len()) || object(oid).is_none() {
+                return Err(CommandsError::Malformed("invalid object ID in a shallow line"));
+            }
+            // The boundary is not forwarded, so replicas check the full history and never become shallow.
+            self.asked.shallow = true;
             return Ok(());
         }
         let (line, words) = match line.iter().position(|byte| *byte == 0) {
@@ -186,16 +196,13 @@ impl Reading {
     }
 
     fn option(&mut self, line: &[u8]) -> Result<(), CommandsError> {
-        self.count(line)?;
-        let line = line.strip_suffix(b"\n").unwrap_or(line);
-        if self.asked.options.len() >= OPTIONS || line.len() > LONGEST_OPTION {
-            return Err(CommandsError::TooMuch(format!(
-                "a push has at most {OPTIONS} options of {LONGEST_OPTION} bytes"
-            )));
+        // Counting the length prefix also limits the number of empty options.
+        self.option_bytes += line.len() + 4;
+        if self.option_bytes > MAX_OPTION_BYTES {
+            return Err(CommandsError::TooMuch(format!("push options exceed {MAX_OPTION_BYTES} bytes")));
         }
-        let text =
-            std::str::from_utf8(line).map_err(|_| CommandsError::Malformed("an option is not UTF-8"))?;
-        self.asked.options.push(text.to_owned());
+        let line = line.strip_suffix(b"\n").unwrap_or(line);
+        self.asked.options.push(String::from_utf8_lossy(line).into_owned());
         Ok(())
     }
 
@@ -217,7 +224,6 @@ impl Reading {
             report: words.contains("report-status") || words.contains("report-status-v2"),
             side_band: words.contains("side-band-64k"),
             atomic: words.contains("atomic"),
-            quiet: words.contains("quiet"),
             options: words.contains("push-options"),
         };
         let format = words.iter().find_map(|word| word.strip_prefix("object-format="));
@@ -312,7 +318,7 @@ mod tests {
         assert_eq!(one.new, Some(Target::Object(oid('a'))));
         assert_eq!((two.name.0.as_slice(), &two.new), (&b"refs/heads/b"[..], &None));
         let wishes = asked.wishes;
-        assert!(wishes.report && wishes.side_band && wishes.atomic && !wishes.quiet);
+        assert!(wishes.report && wishes.side_band && wishes.atomic);
         assert_eq!(asked.options, ["ci.skip", "x=ü"]);
         assert!(asked.brings_objects());
     }
@@ -323,14 +329,30 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn shallow_and_signed_pushes_and_other_formats_are_refused_with_a_sentence() {
+    async fn shallow_lines_may_precede_commands() {
         let command = format!("{NONE} {} refs/heads/a\0report-status", oid('a'));
-        let shallow = [format!("shallow {}", oid('c')), command];
+        let lines = [format!("shallow {}\n", oid('c')), command];
+        let Heard::Push(request) = heard(&[&lines]).await.unwrap() else { panic!("rejected") };
+        assert!(request.shallow && request.wishes.report && request.commands.len() == 1);
+        assert_eq!(heard(&[&lines[..1]]).await.unwrap(), Heard::Probe, "an up-to-date shallow clone");
+        assert!(heard(&[&["shallow x".to_owned()]]).await.is_err());
+    }
+
+    #[test]
+    fn push_options_are_limited_only_by_total_size() {
+        let mut parser = Reading::new(None, BOUNDS);
+        parser.option(b"caf\xe9").unwrap();
+        parser.option(&vec![b'x'; 65_000]).unwrap();
+        assert_eq!(parser.asked.options, ["caf\u{fffd}".to_owned(), "x".repeat(65_000)]);
+        assert!((0..1_000).all(|_| parser.option(b"x").is_ok()));
+        assert!((0..MAX_OPTION_BYTES).any(|_| parser.option(b"").is_err()));
+    }
+
+    #[tokio::test]
+    async fn signed_pushes_and_other_object_formats_are_rejected_with_a_reason() {
         let signed = ["push-cert\0report-status".to_owned(), "certificate version 0.1".to_owned()];
         let other = [format!("{NONE} {} refs/heads/a\0report-status object-format=sha256", oid('a'))];
-        for (lines, word) in
-            [(&shallow[..], "shallow"), (&signed[..], "signed"), (&other[..], "object format")]
-        {
+        for (lines, word) in [(&signed[..], "signed"), (&other[..], "object format")] {
             let Heard::Refused(asked, why) = heard(&[lines]).await.unwrap() else { panic!("{lines:?}") };
             assert!(why.contains(word) && asked.wishes.report, "{why}");
         }

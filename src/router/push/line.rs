@@ -10,12 +10,13 @@ use super::receive::Inquiry;
 use super::view::View;
 use super::{Pushing, policy};
 use crate::database;
-use crate::database::pushes::{self, Ahead, Open, Opened, Opening, WriteLock};
+use crate::database::pushes::{self, Ahead, Open, Opened, Opening, WriteLock, barrier};
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::push::{Decided, Decision, Rules, after, decide};
+use crate::model::push::{Decided, Decision, Rules, after, decide, first_branch_head};
 use crate::model::wire::push::{Command, RefName};
 use crate::settle::Ended;
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -50,17 +51,19 @@ type Led = BTreeMap<RefName, RefName>;
 
 /// Waits in line, and opens the push. `inquiry`: for a judge, who is asked about what symbolic references lead to.
 pub(super) async fn open(
-    pushing: &Pushing,
+    pushing: &Arc<Pushing>,
     id: RepositoryId,
     asked: &Asked,
     barred: &BTreeMap<RefName, String>,
     inquiry: Option<&Inquiry>,
-    gathered: &Gathered,
+    gathered: &mut Gathered,
     gone: &CancellationToken,
 ) -> database::Result<Placed> {
     let mut until = Instant::now() + pushing.settings.line;
     let (mut barred, mut judged) = (barred.clone(), Led::new());
     let mut why = "other pushes to this repository".to_owned();
+    // A push outlasts one barrier even if the queue timeout is shorter.
+    let mut barrier_allowance = barrier::LIFETIME;
     while Instant::now() < until {
         if gone.is_cancelled() {
             return Ok(Placed::Gone);
@@ -86,6 +89,14 @@ pub(super) async fn open(
                 until += began.elapsed();
                 continue;
             }
+            Turn::Joined(elapsed) => {
+                until += elapsed;
+                continue;
+            }
+            Turn::Paused => {
+                "a repair of this repository".clone_into(&mut why);
+                until += std::mem::take(&mut barrier_allowance);
+            }
             Turn::Again(reason) => why = reason,
             Turn::Ahead(ahead) => {
                 let (ahead, settling) = wait(pushing, id, ahead).await?;
@@ -107,24 +118,28 @@ fn through(asked: &Asked, led: &Led) -> Asked {
         Some(Command { name, old: command.old.clone(), new: command.new.clone() })
     });
     let (commands, options) = (commands.collect(), asked.options.clone());
-    Asked { commands, wishes: asked.wishes, options, by_server: asked.by_server }
+    Asked { commands, options, ..*asked }
 }
 
 enum Turn {
     Over(Placed),
     /// The judge is to be asked about these first.
     Led(Led),
+    /// A repair holds the write barrier.
+    Paused,
+    /// This much time was spent staging the objects on replicas that caught up.
+    Joined(Duration),
     Again(String),
     Ahead(Ahead),
 }
 
 async fn turn(
-    pushing: &Pushing,
+    pushing: &Arc<Pushing>,
     id: RepositoryId,
     asked: &Asked,
     barred: &BTreeMap<RefName, String>,
     judged: Option<&Led>,
-    gathered: &Gathered,
+    gathered: &mut Gathered,
 ) -> database::Result<Turn> {
     let standing = pushes::standing(&pushing.database, id).await?;
     if let Some(lock) = standing.lock {
@@ -133,9 +148,16 @@ async fn turn(
     if let Some(ahead) = standing.ahead {
         return Ok(Turn::Ahead(ahead));
     }
+    if standing.paused {
+        return Ok(Turn::Paused);
+    }
     let Some(view) = View::read(pushing, id).await? else {
         return Ok(Turn::Over(Placed::Refused("the repository was removed".to_owned())));
     };
+    let started = Instant::now();
+    if gathered.include_new_replicas(pushing, &view).await {
+        return Ok(Turn::Joined(started.elapsed()));
+    }
     let Some(shown) = view.references(pushing).await else {
         return Ok(Turn::Again("a copy that shows the references that it ought to have".to_owned()));
     };
@@ -155,9 +177,15 @@ async fn turn(
             return Ok(Turn::Led(led));
         }
     }
-    let judged = judge(asked, &barred, |commands| decide(commands, &shown.listing, rules));
+    let mut judged = judge(asked, &barred, |commands| decide(commands, &shown.listing, rules));
     if judged.commands.is_empty() {
         return Ok(Turn::Over(Placed::Nothing(judged)));
+    }
+    // HEAD is part of the checksum, so it moves in the same vote and commit as the branch.
+    if let Some(head) = first_branch_head(&shown.listing, &judged.commands).filter(|_| !asked.by_server)
+        && !database::repositories::is_head_pinned(&pushing.database, id).await?
+    {
+        judged.commands.push(head);
     }
     let Some(new) = after(&pushing.checksum_key, &shown.base, &judged.commands) else {
         return Ok(Turn::Again("checksums under the fleet's present key".to_owned()));
@@ -177,6 +205,7 @@ async fn turn(
         Opened::Open(open) => Turn::Over(Placed::Open(open, judged)),
         Opened::Removed => Turn::Over(Placed::Refused("the repository was removed".to_owned())),
         Opened::Locked(lock) => Turn::Over(Placed::Unavailable(locked(&lock))),
+        Opened::Paused => Turn::Paused,
         Opened::Moved => Turn::Again("other pushes to this repository".to_owned()),
         Opened::Busy(ahead) => Turn::Ahead(ahead),
         Opened::TooFew(few) => {
@@ -276,12 +305,7 @@ mod tests {
     fn asked(atomic: bool) -> Asked {
         let commands =
             ["a", "b", "c"].map(|text| Command { name: name(text), old: None, new: None }).to_vec();
-        Asked {
-            commands,
-            wishes: Wishes { atomic, ..Wishes::default() },
-            options: Vec::new(),
-            by_server: false,
-        }
+        Asked { commands, wishes: Wishes { atomic, ..Wishes::default() }, ..Asked::default() }
     }
 
     fn second_refused(commands: &[Command]) -> Decided {

@@ -10,9 +10,10 @@ use super::ready::Intake;
 use super::receive::{Task, in_the_way};
 use super::view::View;
 use crate::body::{ByteStream, drain};
+use crate::database::repositories;
 use crate::model::checksum::Target;
 use crate::model::id::RepositoryId;
-use crate::model::push::{Listing, quorum};
+use crate::model::push::{HEAD, INITIAL_HEAD, Listing, quorum};
 use crate::model::wire::push::{Command, RefName};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -66,7 +67,7 @@ pub async fn populate(
     let create = |(name, new)| Command { name, old: None, new: Some(new) };
     let mut commands: Vec<Command> = wanted.references.into_iter().map(create).collect();
     if now.head != wanted.head {
-        let name = RefName(crate::model::push::HEAD.to_vec());
+        let name = RefName(HEAD.to_vec());
         commands.push(Command { name, old: Some(now.head), new: Some(wanted.head) });
     }
     if commands.is_empty() {
@@ -106,7 +107,7 @@ pub async fn set_head(pushing: &Arc<Pushing>, id: RepositoryId, branch: &str) ->
     for _ in 0..TRIES {
         let view = read(pushing, id).await?;
         let now = listing(pushing, &view).await?;
-        let name = RefName(crate::model::push::HEAD.to_vec());
+        let name = RefName(HEAD.to_vec());
         let command = Command { name, old: Some(now.head), new: Some(new.clone()) };
         match run(pushing, &view, vec![command], true, None).await?.pop() {
             Some((_, Some(refused))) => why = refused,
@@ -145,8 +146,15 @@ async fn run(
     if let Some(why) = in_the_way(pushing, view).await {
         return refused(pack, why).await;
     }
+    // Choosing the initial HEAD changes nothing on the replicas, so only SQL can record the choice.
+    let initial = Some(Target::Symbolic(INITIAL_HEAD.to_owned()));
+    if commands.iter().any(|command| command.name.0 == HEAD && command.new == initial)
+        && let Err(error) = repositories::pin_head(&pushing.database, view.repository.id).await
+    {
+        return refused(pack, error.to_string()).await;
+    }
     let wishes = Wishes { atomic, ..Wishes::default() };
-    let asked = Asked { commands, wishes, options: Vec::new(), by_server: true };
+    let asked = Asked { commands, wishes, by_server: true, ..Asked::default() };
     let (lanes, intake) = Intake::begin(pushing, view, &asked.commands, pack.is_some()).await;
     if lanes.len() < quorum(view.repository.seats) as usize {
         let have = lanes.len();

@@ -5,6 +5,7 @@
 pub mod judge;
 
 use crate::model::checksum::Target;
+use crate::model::hidden_refs::HiddenRefs;
 use crate::model::push::Listing;
 use crate::model::wire::push::{Command, RefName};
 use std::collections::BTreeMap;
@@ -14,6 +15,15 @@ pub(super) fn forbidden(commands: &[Command], protected: &[String]) -> BTreeMap<
     let names = commands.iter().map(|command| &command.name);
     let names = names.filter(|name| is_protected(name, protected));
     names.map(|name| (name.clone(), "protected: no push may change it".to_owned())).collect()
+}
+
+/// Returns the commands that target hidden refs, each with stock git's rejection message.
+pub(super) fn hidden(commands: &[Command], hidden_refs: &HiddenRefs) -> BTreeMap<RefName, String> {
+    let reject = |command: &Command| {
+        let action = if command.new.is_some() { "updating" } else { "deleting" };
+        (command.name.clone(), format!("deny {action} a hidden ref"))
+    };
+    commands.iter().filter(|command| hidden_refs.hides(&command.name.0)).map(reject).collect()
 }
 
 /// The symbolic references among those that commands are for, and where they lead now: that is what would be changed.

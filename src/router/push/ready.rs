@@ -48,7 +48,8 @@ pub(super) struct Intake {
     takers: BTreeMap<FileserverId, Taker>,
     calls: JoinSet<Told>,
     needed: usize,
-    asked: usize,
+    request: IngestRequest,
+    invited: Vec<FileserverId>,
     read: usize,
 }
 
@@ -56,8 +57,10 @@ pub(super) struct Intake {
 pub(super) struct Gathered {
     /// Copies that have the objects.
     pub(super) ready: Vec<Taker>,
-    /// How many ought to.
-    pub(super) asked: usize,
+    /// Replicas that were offered the objects, whether or not they accepted them.
+    pub(super) invited: Vec<FileserverId>,
+    /// The request that the replicas received.
+    request: IngestRequest,
     /// How many copies were read from until now, also where nobody could be asked.
     pub(super) read: usize,
     /// Commands that cannot stand, with git's words.
@@ -119,7 +122,8 @@ impl Intake {
             calls.spawn(sending.in_current_span());
         }
         let takers = takers.into_iter().map(|taker| (taker.place.id, taker)).collect();
-        (lanes, Self { repository, takers, calls, needed, asked: view.takers.len(), read: view.read })
+        let invited = view.takers.iter().map(|place| place.id).collect();
+        (lanes, Self { repository, takers, calls, needed, request: ask, invited, read: view.read })
     }
 
     /// Nothing comes of it: every copy forgets what it took.
@@ -180,7 +184,8 @@ impl Intake {
         doubt(pushing, self.repository, lacking);
         let gathered = judge(&self.takers, readies, &failed, self.needed).map(|(ready, unfit)| Gathered {
             ready,
-            asked: self.asked,
+            invited: self.invited,
+            request: self.request,
             read: self.read,
             unfit,
         });
@@ -191,6 +196,52 @@ impl Intake {
         let unused = self.takers.into_values().filter(|taker| !used.contains(&taker.place.id));
         let_go(pushing, self.repository, unused.collect());
         gathered
+    }
+}
+
+impl Gathered {
+    /// Stages the objects on replicas that caught up after the upload began. Otherwise this push
+    /// would leave them behind again at once. Each replica gets one try of at most `push.stall`.
+    /// Returns whether there was any such replica.
+    pub(super) async fn include_new_replicas(&mut self, pushing: &Arc<Pushing>, view: &View) -> bool {
+        let (id, before) = (view.repository.id, self.invited.len());
+        for place in &view.takers {
+            if self.invited.contains(&place.id) {
+                continue;
+            }
+            self.invited.push(place.id);
+            self.read = view.read.max(self.invited.len());
+            // A quorum has validated the pack already, and completing a thin pack has enlarged it.
+            let request = IngestRequest { most_bytes: 0, as_is: true, ..self.request.clone() };
+            let Some(taker) = take(pushing, id, place, &request).await else { continue };
+            match tokio::time::timeout(pushing.settings.stall, self.forward_pack(pushing, id, &taker)).await {
+                Ok(Ok(ready)) if ready.unfit.iter().all(|one| self.unfit.contains_key(&one.name)) => {
+                    self.ready.push(taker);
+                }
+                result => {
+                    tracing::info!(
+                        ?result,
+                        fileserver.name = place.end.name,
+                        "replica cannot join a push in progress"
+                    );
+                    let_go(pushing, id, vec![taker]);
+                }
+            }
+        }
+        self.invited.len() > before
+    }
+
+    async fn forward_pack(
+        &self,
+        pushing: &Pushing,
+        id: RepositoryId,
+        to: &Taker,
+    ) -> Result<Ready, CallError> {
+        let from = self.ready.first().ok_or(CallError::Cancelled)?;
+        let pack =
+            pushing.agents.staged_pack(&from.place.end, id, &from.ingest, pushing.settings.call).await?;
+        let watch = watching(pushing.settings.quiet, CancellationToken::new());
+        pushing.agents.send_pack(&to.place.end, id, &to.ingest, pack, &watch).await
     }
 }
 

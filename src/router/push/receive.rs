@@ -126,6 +126,7 @@ async fn push(
     begun: Instant,
 ) -> Answer {
     let mut barred = policy::forbidden(&asked.commands, &pushing.settings.protected);
+    barred.extend(policy::hidden(&asked.commands, &pushing.settings.hidden_refs));
     if let Some(why) = in_the_way(pushing, view).await {
         return refused(pushing, rest, &asked, (UNAVAILABLE, &why), begun).await;
     }
@@ -292,11 +293,7 @@ impl Task {
     pub(super) async fn run(self, gone: CancellationToken) -> Told {
         let Self { pushing, repository, asked, mut barred, inquiry, intake, bytes, begun } = self;
         let told = match intake.gather(&pushing, begun, &gone).await {
-            Err(Unready::Rejected(why)) => Told {
-                outcome: REFUSED,
-                report: Report::unpack_failed(names(&asked), &why),
-                words: Some(why),
-            },
+            Err(Unready::Rejected(why)) => pack_rejected(&asked, why),
             Err(Unready::Few(why)) => {
                 pushing.metrics.quorum_missed();
                 refuse(&asked, UNAVAILABLE, &why)
@@ -336,6 +333,17 @@ impl Task {
     }
 }
 
+/// Reports a pack that the replicas rejected. `reason` is the error from `git index-pack`.
+fn pack_rejected(request: &Asked, reason: String) -> Told {
+    if request.shallow && reason.contains("did not receive expected object") {
+        let hint =
+            "the server lacks history behind this shallow clone; run `git fetch --unshallow` and push again";
+        let words = Some(format!("{reason}\n{hint}"));
+        return Told { words, ..refuse(request, REFUSED, "shallow update not allowed") };
+    }
+    Told { outcome: REFUSED, report: Report::unpack_failed(names(request), &reason), words: Some(reason) }
+}
+
 fn refuse(asked: &Asked, outcome: &'static str, why: &str) -> Told {
     Told { outcome, report: Report::refused(names(asked), why), words: None }
 }
@@ -346,11 +354,11 @@ async fn place(
     asked: &Asked,
     barred: &BTreeMap<RefName, String>,
     inquiry: Option<&Inquiry>,
-    gathered: Gathered,
+    mut gathered: Gathered,
     gone: &CancellationToken,
 ) -> Told {
     let id = repository.id;
-    let placed = line::open(pushing, id, asked, barred, inquiry, &gathered, gone).await;
+    let placed = line::open(pushing, id, asked, barred, inquiry, &mut gathered, gone).await;
     let told = match placed {
         Ok(Placed::Open(open, judged)) => {
             let (gathered, commands) = (&gathered, &judged.commands);

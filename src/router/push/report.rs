@@ -87,10 +87,10 @@ fn band(to: &mut BytesMut, number: u8, payload: &[u8]) {
     encode(to, &packet);
 }
 
-/// Words for people, which git shows as the remote's; none where the client has no band for them or wants none.
+/// Encodes an error message for the side band, if the client has one. As in git, `quiet` does not suppress errors.
 #[must_use]
 pub fn words(text: &str, wishes: Wishes) -> Option<Bytes> {
-    if !wishes.side_band || wishes.quiet {
+    if !wishes.side_band {
         return None;
     }
     let mut packet = BytesMut::new();
@@ -179,10 +179,9 @@ mod tests {
     }
 
     #[test]
-    fn words_go_to_people_who_want_them() {
+    fn error_messages_need_a_side_band() {
         assert_eq!(words("one\ntwo", wishes(true, true)).unwrap(), "0009\x02one\n0009\x02two\n");
         assert_eq!(words("one", wishes(true, false)), None);
-        assert_eq!(words("one", Wishes { quiet: true, ..wishes(true, true) }), None);
         assert_eq!(alive(wishes(true, false)), None);
     }
 }

@@ -135,7 +135,10 @@ fn routes(agent: Agent) -> Router {
     Router::new()
         .route("/v1/repositories/{id}/references", get(references))
         .route("/v1/repositories/{id}/pushes", post(ingest))
-        .route("/v1/repositories/{id}/pushes/{ingest}/pack", put(pack))
+        .route(
+            "/v1/repositories/{id}/pushes/{ingest}/pack",
+            put(pack).get(|| async { "PACK from a sibling" }),
+        )
         .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(prepare))
         .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(finish))
         .route("/v1/repositories/{id}/pushes/{ingest}", delete(forget))

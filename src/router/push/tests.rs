@@ -124,6 +124,28 @@ on_each_engine! {
         assert_eq!((said, fleet.now().await.version), (vec!["unpack ok".into(), "ok refs/heads/x".into()], 3));
     }
 
+    async fn a_push_waits_at_the_barrier_and_includes_the_replica_that_caught_up(scratch) {
+        use crate::database::replicas::{Recorded, Taken, record};
+        let fleet = fleet(scratch, 3).await;
+        let (db, row) = (fleet.db(), &fleet.repository);
+        let third = |checksum| {
+            [Taken { fileserver_id: fleet.ids[2], checksum, bytes: None, packs_loose: None, verified_generation: None }]
+        };
+        record(db, row.id, row.version, row.repair_epoch, &third(None)).await.unwrap();
+        let barrier = pushes::barrier::raise(db, row.id, row.repair_epoch).await.unwrap().unwrap();
+        let mut response = send(&fleet, request(ALL, &[create("refs/heads/x")], b"PACKx")).await;
+        for _ in 0..3 {
+            let keepalive = response.body.next().await.unwrap().unwrap();
+            assert!(lines(&keepalive).is_empty());
+        }
+        let recorded = record(db, row.id, row.version, row.repair_epoch, &third(row.checksum)).await.unwrap();
+        assert_eq!(recorded, Recorded::Written);
+        pushes::barrier::release(db, row.id, barrier).await.unwrap();
+        assert_eq!(lines(&read(response).await.1), ["unpack ok", "ok refs/heads/x"]);
+        assert_eq!(fleet.in_sync().await, [true; 3]);
+        assert_eq!(fleet.disks.lock().unwrap().bytes["fs-3"], "PACK from a sibling".len());
+    }
+
     async fn each_reference_stands_or_falls_by_its_own_old_value_and_atomic_ones_together(scratch) {
         let fleet = fleet(scratch, 3).await;
         let mixed = [create("refs/heads/x"), (oid('9'), oid('c'), "refs/heads/main")];

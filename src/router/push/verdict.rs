@@ -245,7 +245,7 @@ impl Running<'_> {
         let (db, new) = (&self.pushing.database, &self.open.new);
         let lacking = equal.len() < self.gathered.read;
         match self.written(|| pushes::commit(db, self.closing(), new, equal, bytes)).await {
-            Some(true) => Ended::Committed { behind: equal.len() < self.gathered.asked, lacking },
+            Some(true) => Ended::Committed { behind: equal.len() < self.gathered.invited.len(), lacking },
             Some(false) => self.look_up().await,
             None => Ended::Unknown {
                 why: "the copies have it, but the database went away before that was written; it will be settled: \

@@ -2,10 +2,10 @@
 //!
 //! The repository's version is read, every reachable replica's checksum is taken behind the
 //! fence of the last closed push, and all are written in one transaction that demands that
-//! version. If something was pushed meanwhile nothing was written, and it is done again, a
-//! bounded number of times. After those the attempt is done without effect: only such are
-//! counted towards the write lock, which a repository that is pushed to without pause needs.
+//! version. If a push intervenes, the comparison is repeated under the write barrier. If the
+//! barrier expires too, the attempt ends without effect and counts towards the write lock.
 
+use super::catch_up::catch_up;
 use super::{Task, copy_is_bad};
 use crate::database::inventory;
 use crate::database::replicas::{Recorded, Taken, record};
@@ -16,18 +16,20 @@ use crate::model::id::FileserverId;
 use crate::model::wire::{ChecksumAnswer, CopyAnswer};
 use crate::worker::facts::Facts;
 use crate::worker::outcome::Outcome;
-use futures::future::join_all;
+use futures::StreamExt as _;
+use futures::stream::FuturesUnordered;
+use std::time::Duration;
+
+/// Extra time that the other replicas get after the destination has responded.
+const SIBLING_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// What an agent said of one replica.
 type Answer = (FileserverId, Result<ChecksumAnswer, CallError>);
 
 /// Whether the destination came out equal to what is definitive, and that could be written.
-pub(super) async fn compare_all(task: &Task<'_>, brought: &CopyAnswer) -> Result<bool, Outcome> {
+pub(super) async fn compare_all(task: &Task<'_>, brought: &mut CopyAnswer) -> Result<bool, Outcome> {
     for round in 1..=task.worker.settings.rounds {
-        let facts = task.facts().await?;
-        let Some(facts) = facts.filter(|facts| facts.repository.removed_at.is_none()) else {
-            return Err(Outcome::Stale("the repository was removed".into()));
-        };
+        let facts = catch_up(task, brought, round).await?;
         let answers = ask_all(task, &facts).await;
         let taken = taken(task, &facts, answers, brought).await?;
         let version = facts.repository.version;
@@ -37,7 +39,7 @@ pub(super) async fn compare_all(task: &Task<'_>, brought: &CopyAnswer) -> Result
                 return Ok(here.is_some_and(|one| one.checksum == facts.repository.checksum));
             }
             Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
-            Recorded::Moved => task.pause(round).await,
+            Recorded::Moved => task.pause_pushes(round).await?,
         }
     }
     Ok(false)
@@ -49,7 +51,16 @@ async fn ask_all(task: &Task<'_>, facts: &Facts) -> Vec<Answer> {
         let end = askable(facts, replica)?;
         Some(async move { (replica.fileserver_id, task.checksum(&end, facts.fence).await) })
     });
-    join_all(asks).await
+    let mut pending: FuturesUnordered<_> = asks.collect();
+    let mut answers: Vec<Answer> = Vec::new();
+    while answers.iter().all(|(id, _)| *id != task.here())
+        && let Some(answer) = pending.next().await
+    {
+        answers.push(answer);
+    }
+    // Pushes may be waiting at the barrier, so a hung sibling must not delay the result.
+    answers.extend(pending.take_until(tokio::time::sleep(SIBLING_TIMEOUT)).collect::<Vec<_>>().await);
+    answers
 }
 
 fn askable(facts: &Facts, replica: &Replica) -> Option<End> {
@@ -106,9 +117,26 @@ async fn taken(
 /// A copy that journalled a version above the one that was read: a push is being ended, or the database went back.
 pub(super) async fn ahead(task: &Task<'_>, facts: &Facts, at: FileserverId, journal: i64) -> Outcome {
     match facts.moved(&task.worker.database).await {
-        Ok(true) => Outcome::Away("somebody pushes to the repository just now".into()),
+        Ok(true) => Outcome::ConcurrentPush,
         Ok(false) => history_lost(facts, at, journal),
         Err(error) => error.into(),
+    }
+}
+
+/// Whether a replica's `journal` version shows a push that is newer than `facts`. Fails the attempt
+/// if no push explains the difference.
+pub(super) async fn is_outdated(
+    task: &Task<'_>,
+    facts: &Facts,
+    at: FileserverId,
+    journal: i64,
+) -> Result<bool, Outcome> {
+    if journal <= facts.repository.version {
+        return Ok(false);
+    }
+    match ahead(task, facts, at, journal).await {
+        Outcome::ConcurrentPush => Ok(true),
+        other => Err(other),
     }
 }
 

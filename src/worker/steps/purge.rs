@@ -17,18 +17,24 @@ use crate::model::grant::End;
 use crate::model::id::FileserverId;
 use crate::model::wire::{PurgeRequest, Purged};
 use crate::worker::Worker;
+use crate::worker::barrier::WriteBarrier;
 use crate::worker::facts::{Ends, Facts, reachable};
 use crate::worker::lease::size;
 use crate::worker::outcome::Outcome;
 
-pub(in crate::worker) async fn purge(worker: &Worker, attempt: &Attempt, watch: &Watch) -> Done {
+pub(in crate::worker) async fn purge(
+    worker: &Worker,
+    attempt: &Attempt,
+    watch: &Watch,
+    barrier: &WriteBarrier,
+) -> Done {
     let plan = &attempt.plan;
     let (Some(repository), Some(here)) = (plan.repository_id, plan.destination_id) else {
         return Err(Outcome::Stale("the plan names no copy".into()));
     };
     let to = reachable(fileservers::by_ids(&worker.database, &[here]).await?.first(), here)?;
     let ends = Ends { here, destination: to.clone(), source: None };
-    let task = Task { worker, repository, attempt, ends: &ends, watch };
+    let task = Task { worker, repository, attempt, ends: &ends, watch, barrier };
     let (vouching, name) = asked(&task).await?;
     let (epoch, path, name) = (attempt.epoch, plan.path.as_deref(), name.as_deref());
     let purge = Purge { repository, fileserver: here, epoch, path, name };
@@ -40,6 +46,7 @@ pub(in crate::worker) async fn purge(worker: &Worker, attempt: &Attempt, watch: 
         Begun::Doubtful(why) => return Err(Outcome::failed(why)),
         Begun::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
     };
+    task.resume_pushes().await;
     let what = match &plan.path {
         Some(path) => Purged::Quarantined { path: path.clone() },
         None => Purged::Place { reason: format!("purged for goal {}", attempt.goal) },

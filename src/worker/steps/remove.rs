@@ -51,7 +51,7 @@ async fn begin(task: &Task<'_>, mut facts: Facts) -> Result<Facts, Outcome> {
                     "the copy is needed: {others} others said that they are good, {wanted} are wanted"
                 )));
             }
-            Begun::Moved => task.pause(round).await,
+            Begun::Moved => task.pause_pushes(round).await?,
         }
         facts = task
             .facts()
@@ -104,6 +104,7 @@ pub(super) async fn vouching_among(
                 return Err(ahead(task, facts, id, seen.journal_version).await);
             }
             Ok(seen) if Some(seen.checksum) == facts.repository.checksum => vouching.push(id),
+            Ok(_) if facts.moved(&task.worker.database).await? => return Err(Outcome::ConcurrentPush),
             Ok(_) => inventory::doubt(&task.worker.database, task.repository(), id).await?,
             Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => {
                 inventory::doubt(&task.worker.database, task.repository(), id).await?;
@@ -147,7 +148,7 @@ pub(super) async fn finish(task: &Task<'_>, facts: &Facts) -> Done {
                 format!("kept: only {good} others are good by now, {} are wanted", facts.repository.wanted);
             Ok(Outcome::Succeeded { message, bytes: 0 })
         }
-        Recorded::Moved => Err(Outcome::Away("something was pushed meanwhile".into())),
+        Recorded::Moved => Err(Outcome::ConcurrentPush),
         Recorded::OldEpoch => Err(Outcome::NotOurs("a newer attempt has the repository".into())),
     }
 }
@@ -162,6 +163,7 @@ async fn standing(task: &Task<'_>, facts: &Facts) -> Result<ChecksumAnswer, Call
 
 /// Has the copy of a replica that is marked removing set aside, and writes the outcome. May be done again.
 async fn set_aside(task: &Task<'_>, facts: &Facts) -> Done {
+    task.resume_pushes().await;
     let here = task.here();
     let reason = format!("{}: as many others as are wanted were good", task.attempt.repair);
     let ask = QuarantineRequest { reason: reason.clone(), version: Some(facts.repository.version) };

@@ -7,6 +7,7 @@
 //!
 //! A plan without a source copies nothing: a copy that was to leave is needed again, and stays.
 
+use super::catch_up::catch_up;
 use super::compare::ahead;
 use super::resync::{bring, with_size};
 use super::{Done, Task};
@@ -42,7 +43,7 @@ async fn keep(task: &Task<'_>, facts: &Facts) -> Done {
         let now = task.facts().await?;
         let now = now.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
         now.ends(&task.attempt.plan)?;
-        task.pause(round).await;
+        task.pause_pushes(round).await?;
     }
     let message = "a push was open each time the copy was to be kept; the next evaluation looks again".into();
     Ok(Outcome::Succeeded { message, bytes: 0 })
@@ -57,8 +58,8 @@ pub(super) async fn make(task: &Task<'_>, facts: &Facts, leaves: Option<Fileserv
     if let Some(source) = task.attempt.plan.source_id {
         copied_from(&task.worker.database, task.repository(), here, source).await?;
     }
-    let answer = copy(task, facts).await?;
-    let equal = publish(task, answer.bytes, leaves).await?;
+    let mut answer = copy(task, facts).await?;
+    let equal = publish(task, Some(&mut answer), leaves).await?;
     let mut message = answer.message;
     if !equal {
         message.push_str("; something was pushed meanwhile, the next evaluation looks again");
@@ -106,19 +107,21 @@ async fn adopt(task: &Task<'_>, facts: &Facts) -> Result<CopyAnswer, Outcome> {
     Ok(answer)
 }
 
-/// Makes the copy live at the version that its checksum was taken at; whether it is in sync. Where pushes came in between
-/// each time it stays half-made, and the next attempt goes on with it, in the end under the write lock.
+/// Makes the new replica live and returns whether it is in sync. `copied` is the result of this
+/// attempt's transfer, if it made one; the replica then catches up first. If pushes invalidate
+/// every try, the replica stays in state `creating` and the next attempt continues with it.
 pub(super) async fn publish(
     task: &Task<'_>,
-    bytes: i64,
+    mut copied: Option<&mut CopyAnswer>,
     leaves: Option<FileserverId>,
 ) -> Result<bool, Outcome> {
     let here = task.here();
     for round in 1..=task.worker.settings.rounds {
-        let facts = task.facts().await?;
-        let Some(facts) = facts.filter(|facts| facts.repository.removed_at.is_none()) else {
-            return Err(Outcome::Stale("the repository was removed".into()));
+        let facts = match copied.as_deref_mut() {
+            Some(copied) => catch_up(task, copied, round).await?,
+            None => task.current_facts().await?,
         };
+        let bytes = copied.as_ref().map_or(facts.repository.bytes, |copied| copied.bytes);
         let seen = task.checksum(&task.ends.destination, facts.fence).await;
         let seen = seen.map_err(|error| Outcome::of_call(error, None))?;
         if seen.journal_version > facts.repository.version {
@@ -138,7 +141,7 @@ pub(super) async fn publish(
         match done {
             Recorded::Written => return Ok(Some(seen.checksum) == facts.repository.checksum),
             Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
-            Recorded::Moved => task.pause(round).await,
+            Recorded::Moved => task.pause_pushes(round).await?,
         }
     }
     if leaves.is_some() {

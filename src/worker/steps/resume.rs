@@ -22,7 +22,7 @@ pub(super) async fn resume(task: &Task<'_>, facts: Facts) -> Done {
 
 async fn creating(task: &Task<'_>, facts: &Facts) -> Done {
     if is_whole(task, facts).await? {
-        let message = if replicate::publish(task, facts.repository.bytes, None).await? {
+        let message = if replicate::publish(task, None, None).await? {
             "the copy was whole, and is a replica now"
         } else {
             "the copy was whole; something was pushed meanwhile, the next evaluation looks again"

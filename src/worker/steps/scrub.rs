@@ -14,7 +14,10 @@ use crate::worker::facts::Facts;
 use crate::worker::outcome::Outcome;
 
 pub(super) async fn scrub(task: &Task<'_>, facts: Facts) -> Done {
-    let seen = look(task, &facts).await?;
+    let mut seen = look(task, &facts).await?;
+    // The agent stops at the first problem, so more corruption may remain. Recording the replica as corrupt completes the
+    // scrub and forces a rebuild. Otherwise the scrub would stay due after the resync and back off as ineffective.
+    seen.deep |= seen.problem.is_some();
     settle(task, facts, seen).await
 }
 

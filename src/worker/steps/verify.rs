@@ -1,14 +1,13 @@
 //! Verify: compare a replica with its disk, and write what was seen.
 
-use super::compare::ahead;
+use super::compare::is_outdated;
 use super::scrub::deep;
 use super::{Done, Task, copy_is_bad};
 use crate::database::replicas::{Packed, Recorded, Taken, record};
 use crate::fleet::CallError;
-use crate::model::wire::{ChecksumRequest, Progress, VerifyAnswer};
+use crate::model::wire::{ChecksumRequest, VerifyAnswer};
 use crate::worker::facts::Facts;
 use crate::worker::outcome::Outcome;
-use std::time::Duration;
 
 pub(super) async fn verify(task: &Task<'_>, facts: Facts) -> Done {
     let seen = look(task, &facts).await?;
@@ -22,19 +21,20 @@ pub(super) async fn settle(task: &Task<'_>, mut facts: Facts, mut seen: VerifyAn
         if let Some(outcome) = deep(task, task.here(), &seen).await? {
             return Ok(outcome);
         }
-        if seen.journal_version > facts.repository.version {
-            let here = task.here();
-            return Err(ahead(task, &facts, here, seen.journal_version).await);
-        }
         let version = facts.repository.version;
         let taken = [taken(task, &seen)];
-        match record(&task.worker.database, task.repository(), version, task.epoch(), &taken).await? {
+        let recorded = if is_outdated(task, &facts, task.here(), seen.journal_version).await? {
+            Recorded::Moved
+        } else {
+            record(&task.worker.database, task.repository(), version, task.epoch(), &taken).await?
+        };
+        match recorded {
             Recorded::Written => {
                 identify(task, &facts).await;
                 return Ok(Outcome::Succeeded { message: verdict(&facts, &seen), bytes: 0 });
             }
             Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
-            Recorded::Moved => task.pause(round).await,
+            Recorded::Moved => task.pause_pushes(round).await?,
         }
         facts = task
             .facts()
@@ -104,14 +104,5 @@ fn verdict(facts: &Facts, seen: &VerifyAnswer) -> String {
             "as it ought to be".into()
         }
         _ => "its references are not the definitive ones".into(),
-    }
-}
-
-impl Task<'_> {
-    /// A short wait after a push came in between. Looking again is no standing still, however long each look takes.
-    pub(super) async fn pause(&self, round: u32) {
-        let phase = format!("looking again, for a push came in between ({round})");
-        self.watch.progress.send_replace(Some(Progress { phase, bytes: 0, total: 0 }));
-        tokio::time::sleep(self.worker.chance.around(Duration::from_millis(100))).await;
     }
 }

@@ -34,6 +34,7 @@ pub(super) async fn contents(
         problem: None,
         bytes: 0,
         epochs: EpochsAnswer::default(),
+        removal: None,
     });
     let (held, start_id) = (held.into_iter().collect(), String::new());
     axum::Json(ContentsPage { start_id, held, through: repository, more: false, highest: repository })

@@ -133,7 +133,7 @@ async fn each_look_that_a_push_outran_is_told_as_progress(scratch) {
         told
     };
     let told = tokio::time::timeout(Duration::from_secs(90), three_looks).await.expect("one after the other");
-    assert!(told.iter().all(|words| words.contains("a push came in between")), "{told:?}");
+    assert!(told.iter().all(|words| words.contains("after a concurrent push")), "{told:?}");
     fleet.number("DELETE FROM pushes RETURNING id").await;
     fleet.until_none_lives().await;
     stop.cancel();

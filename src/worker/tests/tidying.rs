@@ -59,6 +59,50 @@ async fn damage_that_a_resync_finds_in_its_source_is_written_down_for_the_source
     assert!(!fleet.calls().contains(&"fs-3 resync".to_owned()), "nothing is made from it");
 }
 
+async fn a_destination_is_rebuilt_only_if_resync_keeps_failing_from_a_verified_source(scratch) {
+    let mut fleet = fleet(scratch, 3, 3).await;
+    for (failures, transfers) in [(1, 2), (99, 3)] {
+        fleet.put(3, Some(sum(9)));
+        fleet.disks.lock().unwrap().failing_fetches = failures;
+        fleet.disks.lock().unwrap().calls.clear();
+        fleet.admit(Step::Resync, Some(1), 3).await;
+        assert_eq!(fleet.end().await.0, "succeeded");
+        let count = |call: &str| fleet.calls().iter().filter(|found| *found == call).count();
+        assert_eq!((count("fs-1 verify"), count("fs-3 resync"), count("fs-3 rebuild")), (1, transfers, transfers - 2));
+        fleet.resolve().await;
+    }
+}
+
+async fn a_source_that_passes_verification_is_not_blamed(scratch) {
+    let mut fleet = fleet(scratch, 3, 3).await;
+    for code in [RefusalCode::SourceFailed, RefusalCode::SourceDamaged] {
+        fleet.disks.lock().unwrap().refusing.insert("fs-3".into(), code);
+        fleet.admit(Step::Resync, Some(1), 3).await;
+        let (outcome, message) = fleet.end().await;
+        assert!(outcome == "failed" && message.contains("passed verification"), "{message}");
+        assert_eq!(fleet.number("SELECT count(*) FROM inventory").await, 0);
+        fleet.resolve().await;
+    }
+    assert!(fleet.calls().contains(&"fs-1 scrub".to_owned()));
+}
+
+async fn a_replica_that_is_ahead_of_the_database_is_not_rebuilt(scratch) {
+    let mut fleet = fleet(scratch, 3, 3).await;
+    fleet.disks.lock().unwrap().refusing.insert("fs-3".into(), RefusalCode::HistoryLost);
+    fleet.admit(Step::Resync, Some(1), 3).await;
+    assert_eq!(fleet.end().await.0, "failed");
+    assert_eq!(fleet.calls().iter().filter(|call| *call == "fs-3 resync").count(), 1);
+}
+
+async fn a_scrub_that_stops_at_an_unreadable_replica_is_complete(scratch) {
+    let mut fleet = fleet(scratch, 3, 3).await;
+    fleet.disks.lock().unwrap().refusing.insert("fs-2".into(), RefusalCode::Damaged);
+    fleet.admit(Step::Scrub, None, 2).await;
+    assert_eq!(fleet.end().await.0, "succeeded");
+    let recorded = "SELECT count(*) FROM replicas WHERE scrubbed_at IS NOT NULL AND damage IS NOT NULL";
+    assert_eq!(fleet.number(recorded).await, 1);
+}
+
 async fn how_a_copy_is_packed_is_written_after_it_was_packed(scratch) {
     let mut fleet = fleet(scratch, 3, 3).await;
     fleet.number("UPDATE replicas SET packs = 90 WHERE fileserver_id = 1 RETURNING fileserver_id").await;

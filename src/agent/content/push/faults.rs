@@ -1,17 +1,56 @@
-//! Which faults of pushed objects are refused: git's own severities, or what the operator makes of them.
+//! Selects the fsck faults that reject a push: git's strict checks without harmless legacy faults, then `agent.fsck`.
 //!
 //! Only clients' pushes are judged. What is copied or imported is taken as it is, or old histories could not be.
 
 use crate::agent::git::Git;
 use crate::agent::layout::Layout;
+use crate::model::wire::Refusal;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 const WITHIN: Duration = Duration::from_secs(20);
 
-/// The option of `index-pack` that checks objects.
+/// Formatting faults that old tools left in published histories. They cannot affect a checkout, and removing them
+/// would mean rewriting history. Every name must be known to the oldest supported git.
+const HARMLESS: &[&str] = &[
+    "badDate",
+    "badEmail",
+    "badFilemode",
+    "badName",
+    "badTagName",
+    "badTimezone",
+    "missingNameBeforeEmail",
+    "missingSpaceBeforeDate",
+    "missingSpaceBeforeEmail",
+    "missingTaggerEntry",
+    "zeroPaddedDate",
+    "zeroPaddedFilemode",
+];
+
+/// Builds the `--strict` option of `index-pack`. The operator's `severities` come last and override the defaults.
 pub(super) fn strict(severities: &str) -> String {
-    if severities.is_empty() { "--strict".to_owned() } else { format!("--strict={severities}") }
+    let defaults = HARMLESS.iter().map(|fault| format!("{fault}=ignore"));
+    let all: Vec<_> = defaults.chain(severities.split_terminator(',').map(str::to_owned)).collect();
+    format!("--strict={}", all.join(","))
+}
+
+/// Appends the setting that controls the check, if `index-pack` reported `error: object OID: FAULT: …`.
+pub(super) fn with_setting_hint(mut refusal: Refusal) -> Refusal {
+    let fault = refusal.message.lines().find_map(|line| {
+        let (_oid, rest) = line.strip_prefix("error: object ")?.split_once(": ")?;
+        Some(rest.split_once(": ")?.0)
+    });
+    let hint = match fault {
+        None => return refusal,
+        Some(fault @ ("nulInHeader" | "unterminatedHeader")) => {
+            format!("git does not allow the agent.fsck setting to ignore {fault}; rewrite the object")
+        }
+        Some(fault) => {
+            format!("to accept this object, an operator can add {fault}=ignore to the agent.fsck setting")
+        }
+    };
+    refusal.message = format!("{}\n{hint}", refusal.message);
+    refusal
 }
 
 /// Why severities could not be read.

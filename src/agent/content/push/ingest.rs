@@ -1,8 +1,8 @@
 //! Taking a push's objects: into a directory of their own, seen by nobody, checked as a client's word deserves.
 //!
 //! A pack stays a pack, however small: it is whole or not there, synced with two files, and packing anew is a repair
-//! of its own. Nothing that the repository holds is deleted while an ingest holds it; one that let go meanwhile is
-//! checked again before it is prepared.
+//! of its own. If a repack may have deleted objects since the connectivity check, the check is repeated before the
+//! push is prepared.
 
 use super::super::objects::{LONG, broken, refused};
 use super::super::{disk, moves, opened};
@@ -95,7 +95,7 @@ impl Ingested {
         self.hold = None;
     }
 
-    /// Holds the copy again if it let go, and looks whether everything is still there that these commands lead to.
+    /// Blocks pack deletion until the push ends, and rechecks connectivity if a deletion may have run.
     ///
     /// # Errors
     /// `Rejected` where it is not; `Damaged`, `Cancelled`, `Failed`.
@@ -106,12 +106,19 @@ impl Ingested {
         commands: &[Command],
         cancel: &CancellationToken,
     ) -> Result<(), Refusal> {
-        if self.hold.is_some() {
-            return Ok(());
-        }
-        let hold = cancel.run_until_cancelled(store.holds.read(id)).await;
-        let hold = hold.ok_or_else(super::super::peer::cancelled)?;
-        if let Some(unfit) = connected::unfit(store, self, commands, cancel).await?.first() {
+        let previous = self.hold.take();
+        let blocked = async {
+            let was_released = previous.is_none();
+            let mut hold = match previous {
+                Some(hold) => hold,
+                None => store.holds.read(id).await,
+            };
+            let recheck = hold.block_deletion().await || was_released;
+            (hold, recheck)
+        };
+        let (hold, recheck) =
+            cancel.run_until_cancelled(blocked).await.ok_or_else(super::super::peer::cancelled)?;
+        if recheck && let Some(unfit) = connected::unfit(store, self, commands, cancel).await?.first() {
             return Err(rejected(format!("{}: {}", unfit.name, unfit.why)));
         }
         self.hold = Some(hold);
@@ -153,7 +160,8 @@ impl Ingested {
         if !ask.as_is {
             arguments.push(&strict);
         }
-        let mut git = self.git(store, &arguments).spawn().map_err(|error| broken(&error))?;
+        let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
+        let mut git = command.spawn().map_err(|error| broken(&error))?;
         let fed = tokio::select! {
             biased;
             () = work.cancel.cancelled() => Err(super::super::peer::cancelled()),
@@ -168,7 +176,7 @@ impl Ingested {
         if answer.ok() {
             Ok(i64::from(u32::from_be_bytes([a, b, c, d])))
         } else {
-            Err(refused(RefusalCode::Rejected, &answer))
+            Err(super::faults::with_setting_hint(refused(RefusalCode::Rejected, &answer)))
         }
     }
 

@@ -205,7 +205,13 @@ async fn a_copy_is_not_made_where_something_stands_but_a_resync_may_make_it_new(
     let origin = Origin::new(Sha1);
     let (one, two) = pair(&origin).await;
     assert_eq!(two.replicate_from(&one).await.unwrap_err().code, RefusalCode::Exists);
-    let ask = ResyncRequest { identity: identity(Sha1, 1), fence: None, bytes_per_second: 0, rebuild: true };
+    let ask = ResyncRequest {
+        identity: identity(Sha1, 1),
+        fence: None,
+        bytes_per_second: 0,
+        rebuild: true,
+        incremental: false,
+    };
     let answer = content::resync(&two.store, ID, &one.source(), &ask, &work()).await.unwrap();
     assert!(answer.rebuilt);
     assert_eq!(picture(&two.path()), picture(&origin.path));
@@ -244,7 +250,13 @@ async fn a_resync_without_room_is_refused_before_it_fetches() {
     origin.reference("refs/heads/main", &more);
     let three = Fileserver::start("fs3").await;
     three.import(&origin).await.unwrap();
-    let ask = ResyncRequest { identity: identity(Sha1, 1), fence: None, bytes_per_second: 0, rebuild: false };
+    let ask = ResyncRequest {
+        identity: identity(Sha1, 1),
+        fence: None,
+        bytes_per_second: 0,
+        rebuild: false,
+        incremental: false,
+    };
     let with = |capacity| {
         let (layout, enrolment) = (two.store.layout.clone(), enrolment("fleet", "fs2"));
         Store::new(layout, two.store.git.clone(), &enrolment, Some(capacity)).unwrap()

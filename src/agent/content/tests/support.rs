@@ -220,8 +220,13 @@ impl Fileserver {
     }
 
     pub(super) async fn resync_from(&self, from: &Self) -> Result<CopyAnswer, Refusal> {
-        let ask =
-            ResyncRequest { identity: from.identity(), fence: None, bytes_per_second: 0, rebuild: false };
+        let ask = ResyncRequest {
+            identity: from.identity(),
+            fence: None,
+            bytes_per_second: 0,
+            rebuild: false,
+            incremental: false,
+        };
         content::resync(&self.store, ID, &from.source(), &ask, &work()).await
     }
 

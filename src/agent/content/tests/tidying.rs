@@ -114,6 +114,28 @@ async fn old_sins_of_history_are_no_damage() {
     assert_eq!(two.scrub().await.problem, None);
 }
 
+#[tokio::test]
+async fn legacy_faults_survive_import_replication_and_scrub() {
+    let origin = Origin::new(Sha1);
+    let write = |kind: &str, body: &[u8]| {
+        origin.git(&["hash-object", "-t", kind, "-w", "--stdin", "--literally"], body)
+    };
+    let subtree = origin.git(&["rev-parse", "main^{tree}"], b"");
+    let mut entry = b"040000 padded\0".to_vec();
+    entry.extend((0..40).step_by(2).map(|at| u8::from_str_radix(&subtree[at..at + 2], 16).unwrap()));
+    let tree = write("tree", &entry);
+    for (number, ident) in
+        ["n <e> 1 +051800", "n <e>1 +0000", "n <e> x +0000", "n <e 1 +0000"].iter().enumerate()
+    {
+        let commit =
+            write("commit", format!("tree {tree}\nauthor {ident}\ncommitter {ident}\n\nx\n").as_bytes());
+        origin.reference(&format!("refs/heads/legacy{number}"), &commit);
+    }
+    let (imported, replicated) = pair(&origin).await;
+    assert_eq!(imported.scrub().await.problem, None);
+    assert_eq!(replicated.scrub().await.problem, None);
+}
+
 /// A copy in several packs, with loose objects in and out of reach.
 async fn scattered() -> (Origin, Fileserver, String) {
     let origin = Origin::new(Sha1);

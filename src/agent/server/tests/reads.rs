@@ -61,3 +61,25 @@ async fn what_git_says_before_it_has_all_of_a_request_is_read_meanwhile() {
     }
     agent.stop().await;
 }
+
+#[tokio::test]
+async fn a_replica_is_flagged_when_another_served_the_same_request() {
+    let (_root, agent) = serving().await;
+    until(async || agent.status().await.inventory_complete.then_some(())).await;
+    // A handmade replica starts out flagged. The first read rewrites its config; verification then clears the flag.
+    upload_pack(&agent, "0000".to_owned()).await;
+    let verify = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Verify, Some(ID), "alpha") };
+    let verified = agent.ask(Method::POST, "/v1/repositories/7/verify", &verify, r#"{"fence":null}"#).await;
+    let verified = verified.text().await.unwrap();
+    assert!(!agent.inventory().await.entries[0].changed, "{verified}");
+    assert!(!upload_pack(&agent, "000dnonsense\n0000".to_owned()).await.status().is_success());
+    assert!(!agent.inventory().await.entries[0].changed, "one failure is not evidence");
+    let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
+    let report = r#"{"evidence":"served-elsewhere"}"#;
+    assert_eq!(
+        agent.ask(Method::POST, "/v1/repositories/7/read-failures", &read, report).await.status(),
+        204
+    );
+    assert!(agent.inventory().await.entries[0].changed);
+    agent.stop().await;
+}

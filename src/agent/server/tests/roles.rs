@@ -4,12 +4,13 @@ use super::*;
 use std::collections::BTreeSet;
 
 /// Each route with the action that it asks for.
-const ROUTES: [(Method, &str, Action); 33] = [
+const ROUTES: [(Method, &str, Action); 38] = [
     (Method::GET, "/v1/status", Action::Observe),
     (Method::PUT, "/v1/parts", Action::Configure),
     (Method::GET, "/v1/inventory", Action::Observe),
     (Method::POST, "/v1/repositories/7/checksum", Action::Verify),
     (Method::POST, "/v1/repositories/7/verify", Action::Verify),
+    (Method::POST, "/v1/repositories/7/salvage", Action::Repair),
     (Method::POST, "/v1/repositories/7/resync", Action::Repair),
     (Method::POST, "/v1/repositories/7/replicate", Action::Repair),
     (Method::POST, "/v1/repositories/7/quarantine", Action::Repair),
@@ -17,6 +18,7 @@ const ROUTES: [(Method, &str, Action); 33] = [
     (Method::POST, "/v1/repositories/7/import", Action::Import),
     (Method::POST, "/v1/repositories/7/pushes", Action::Push),
     (Method::PUT, "/v1/repositories/7/pushes/x/pack", Action::Push),
+    (Method::GET, "/v1/repositories/7/pushes/x/pack", Action::Push),
     (Method::POST, "/v1/repositories/7/pushes/x/prepare", Action::Push),
     (Method::POST, "/v1/repositories/7/pushes/x/finish", Action::Push),
     (Method::DELETE, "/v1/repositories/7/pushes/x", Action::Push),
@@ -28,11 +30,14 @@ const ROUTES: [(Method, &str, Action); 33] = [
     (Method::DELETE, "/v1/repositories/7/hold/h", Action::Read),
     (Method::GET, "/v1/repositories/7/git/info/refs?service=git-upload-pack", Action::Read),
     (Method::POST, "/v1/repositories/7/git/git-upload-pack", Action::Read),
+    (Method::POST, "/v1/repositories/7/git/git-upload-archive", Action::Read),
+    (Method::POST, "/v1/repositories/7/read-failures", Action::Read),
     (Method::GET, "/v1/parts", Action::Observe),
     (Method::GET, "/v1/contents", Action::Observe),
     (Method::GET, "/v1/quarantine", Action::Observe),
     (Method::GET, "/v1/repositories/7/epochs", Action::Observe),
     (Method::PUT, "/v1/repositories/7/identity", Action::Repair),
+    (Method::PUT, "/v1/repositories/7/removal", Action::Configure),
     (Method::POST, "/v1/repositories/7/purge", Action::Repair),
     (Method::POST, "/v1/repositories/7/repack", Action::Repair),
     (Method::POST, "/v1/repositories/7/scrub", Action::Verify),

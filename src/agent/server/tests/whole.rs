@@ -153,7 +153,13 @@ async fn a_copy_is_made_damaged_found_and_mended() {
     let verified = fleet.verify(3).await;
     assert!(verified.checksum != Some(definitive) && verified.generation >= flagged.generation);
 
-    let ask = ResyncRequest { identity: identity(), fence: Some(4), bytes_per_second: 0, rebuild: false };
+    let ask = ResyncRequest {
+        identity: identity(),
+        fence: Some(4),
+        bytes_per_second: 0,
+        rebuild: false,
+        incremental: false,
+    };
     let mended: CopyAnswer = long_work(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 4), &ask).await;
     assert_eq!(mended.checksum, definitive);
     assert_eq!(fleet.verify(5).await.checksum, Some(definitive));
@@ -245,7 +251,13 @@ async fn a_read_that_fails_has_every_object_checked() {
     let seen = fleet.verify(4).await;
     assert!(seen.deep && seen.problem.is_some(), "it is not forgotten by being told once: {seen:?}");
 
-    let ask = ResyncRequest { identity: identity(), fence: None, bytes_per_second: 0, rebuild: true };
+    let ask = ResyncRequest {
+        identity: identity(),
+        fence: None,
+        bytes_per_second: 0,
+        rebuild: true,
+        incremental: false,
+    };
     let mended: CopyAnswer = long_work(&fleet.beta, "resync", &fleet.to_beta(Action::Repair, 5), &ask).await;
     assert!(mended.rebuilt && mended.checksum == definitive);
     assert!(!fleet.verify(6).await.deep, "that was another copy");

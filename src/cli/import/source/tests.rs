@@ -103,3 +103,29 @@ async fn references_in_tables_are_listed_by_git() {
     let content = source.content().await.unwrap();
     assert_eq!(String::from_utf8(content.text).unwrap(), format!("HEAD {oid}\n{rest}"));
 }
+
+#[tokio::test]
+async fn lfs_is_detected_from_local_objects_and_from_attributes_anywhere_in_history() {
+    let (directory, runner) = (tempfile::tempdir().unwrap(), Runner::new().unwrap());
+    let path = directory.path();
+    git(path, &["init", "-q", "."]);
+    let source = Source::open(&runner, path).await.unwrap();
+    assert_eq!(source.lfs_warning().await, None);
+    ordinary(path);
+    let objects = path.join(".git/lfs/objects/ab/cd");
+    fs::create_dir_all(&objects).unwrap();
+    assert_eq!(source.lfs_warning().await, None);
+    fs::write(objects.join("abcd"), "data").unwrap();
+    assert_eq!(source.uses_lfs().await, Some(true));
+    fs::remove_dir_all(objects).unwrap();
+
+    git(path, &["checkout", "-q", "-b", "side"]);
+    fs::create_dir_all(path.join("a/b")).unwrap();
+    for attributes in ["*.bin filter=lfs\n", ""] {
+        fs::write(path.join("a/b/.gitattributes"), attributes).unwrap();
+        git(path, &["add", "."]);
+        git(path, &["commit", "-q", "-m", "attributes"]);
+    }
+    git(path, &["checkout", "-q", "main"]);
+    assert_eq!(source.uses_lfs().await, Some(true));
+}

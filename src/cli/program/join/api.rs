@@ -3,6 +3,7 @@
 use super::super::files::Files;
 use super::Base;
 use crate::agent::layout::Layout;
+use crate::controller::removal_markers;
 use crate::fleet::Agents;
 use crate::http::sampler::Sampler;
 use crate::http::state::SignImport;
@@ -90,7 +91,7 @@ impl Base {
     fn hooks(&self, sign_import: Arc<SignImport>, pushing: &Arc<push::Pushing>) -> Hooks {
         let (nudge, goals, files) = (self.nudge.clone(), self.goals.clone(), Arc::clone(&self.files));
         let tasks = pushing.tasks.tasks();
-        let [changing, heads, looking, populating] = std::array::from_fn(|_| Arc::clone(pushing));
+        let [changing, heads, looking, populating, removing] = std::array::from_fn(|_| Arc::clone(pushing));
         Hooks {
             sign_import,
             evaluate: Arc::new(move |names: &[String]| {
@@ -106,6 +107,13 @@ impl Base {
             set_head: Arc::new(move |id, branch| {
                 let pushing = Arc::clone(&heads);
                 async move { push::set_head(&pushing, id, &branch).await }.boxed()
+            }),
+            deliver_markers: Arc::new(move |id| {
+                let pushing = Arc::clone(&removing);
+                async move {
+                    removal_markers::deliver(&pushing.database, &pushing.agents, id..=id).await;
+                }
+                .boxed()
             }),
             is_empty: Arc::new(move |id| {
                 let pushing = Arc::clone(&looking);

@@ -75,6 +75,10 @@ async fn of_fileservers(one: &mut Asker) {
 }
 
 async fn of_repositories(one: &mut Asker) {
+    let goal = crate::database::scrubs::GOAL.into();
+    let declared = Declared { goal, digest: Some("1".into()), text: None, file_error: None, gave_way: None };
+    goals::declare(&one.fixture.api.db, &[declared]).await.unwrap();
+    one.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": WHY })).await;
     let ask = json!({ "wanted": 3, "reason": WHY });
     one.change("PUT", "/repositories/{name}/wanted", "a", ask).await;
     let ask = json!({ "name": "another", "reason": WHY });

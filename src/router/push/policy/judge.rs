@@ -228,7 +228,6 @@ mod tests {
     use super::*;
     use crate::model::fleet::ObjectFormat;
     use crate::model::id::RepositoryId;
-    use crate::router::push::commands::Wishes;
     use axum::Router;
     use axum::http::StatusCode;
     use axum::routing::post;
@@ -242,7 +241,7 @@ mod tests {
             new: new.clone(),
         });
         let options = vec!["reason=x".to_owned()];
-        Asked { commands: commands.to_vec(), wishes: Wishes::default(), options, by_server: false }
+        Asked { commands: commands.to_vec(), options, ..Asked::default() }
     }
 
     fn repository() -> Repository {

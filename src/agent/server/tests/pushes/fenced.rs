@@ -150,7 +150,13 @@ async fn a_copy_is_brought_to_where_another_is_by_the_settler_and_by_no_older_on
     let second = world.commit("second");
     let commands = [change("refs/heads/main", Some(&first), Some(&second))];
     let done = world.push(1, &commands, world.pack(&second, &first, &[])).await;
-    let ask = ResyncRequest { identity: identity(2), fence: Some(2), bytes_per_second: 0, rebuild: false };
+    let ask = ResyncRequest {
+        identity: identity(2),
+        fence: Some(2),
+        bytes_per_second: 0,
+        rebuild: false,
+        incremental: false,
+    };
     let settle = |epoch| to_beta(&world, Role::Router, Action::Settle, epoch);
     let brought: CopyAnswer = last(&beta, "bring", &settle(3), &ask).await.unwrap();
     assert_eq!(brought.checksum, done.checksum);

@@ -282,3 +282,20 @@ async fn faults_that_the_operator_lets_pass_are_taken_and_others_are_refused() {
     world.push(1, &commands, pack).await;
     world.agent.stop().await;
 }
+
+#[tokio::test]
+async fn legacy_faults_are_accepted_unless_configured_as_errors() {
+    let world = World::new().await;
+    let tree = world.git(&["rev-parse", "HEAD^{tree}"], b"");
+    let text = format!("tree {tree}\nauthor n <e> 1 +051800\ncommitter n <e> 1 +0000\n\nx\n");
+    let commit = world.git(&["hash-object", "-t", "commit", "-w", "--literally", "--stdin"], text.as_bytes());
+    let (pack, commands) = (world.pack(&commit, "", &[]), [change("refs/heads/old", None, Some(&commit))]);
+    world.push(1, &commands, pack.clone()).await;
+    let World { agent, root, work, format } = world;
+    agent.stop().await;
+    let strict = Options { fsck: "badTimezone=error".to_owned(), ..options(root.path()) };
+    let world = World { agent: start(strict).await, root, work, format };
+    let refusal = world.stream(&world.begin(&commands).await, pack).await.unwrap_err();
+    assert!(refusal.message.contains("badTimezone=ignore to the agent.fsck setting"), "{refusal}");
+    world.agent.stop().await;
+}

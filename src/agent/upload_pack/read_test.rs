@@ -1,0 +1,96 @@
+//! Background read tests, for failures that either the request or the replica may have caused.
+//!
+//! A read test packs the whole replica with no client input and discards the output. A replica that fails it is
+//! flagged for verification. A replica that passes gets no finding and occupies no repair slot.
+
+use super::EXIT_TIMEOUT;
+use crate::agent::content;
+use crate::agent::store::Store;
+use crate::model::id::RepositoryId;
+use crate::shutdown::Shutdown;
+use std::collections::HashSet;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Maximum number of queued replicas. Others wait for their next failure or scrub.
+const MAX_QUEUED: usize = 1_000;
+const TIMEOUT: Duration = Duration::from_mins(30);
+/// Idle time after a test that found no fault, as a multiple of its duration. Limits the load that clients can cause.
+const IDLE_FACTOR: u32 = 4;
+/// The first command walks the history. The second inflates every reachable object, because git does not check the
+/// bytes that it reuses from a pack. Neither depends on a particular pack, so a repack need not wait for them.
+const COMMANDS: [&str; 2] = [
+    "rev-list --all --objects --quiet",
+    "-c pack.allowPackReuse=false pack-objects --all --stdout --quiet --window=0 --no-reuse-object --compression=0",
+];
+
+/// The queue of read tests. Tests run one at a time.
+#[derive(Debug, Default)]
+pub(in crate::agent) struct ReadTests {
+    queued: Mutex<HashSet<RepositoryId>>,
+    running: tokio::sync::Mutex<()>,
+}
+
+impl ReadTests {
+    /// Queues a test unless the replica is already queued or the queue is full.
+    pub(in crate::agent) fn schedule(
+        self: &Arc<Self>,
+        store: &Arc<Store>,
+        tasks: &Shutdown,
+        id: RepositoryId,
+    ) {
+        let mut queued = self.queued();
+        if queued.len() >= MAX_QUEUED || !queued.insert(id) {
+            return;
+        }
+        let (tests, store, cancel) = (Arc::clone(self), Arc::clone(store), tasks.token());
+        tasks.spawn_once(async move {
+            cancel.run_until_cancelled(tests.run(&store, id, &cancel)).await;
+        });
+    }
+
+    async fn run(&self, store: &Store, id: RepositoryId, cancel: &CancellationToken) {
+        let _running = self.running.lock().await;
+        self.queued().remove(&id);
+        let started = Instant::now();
+        match tokio::time::timeout(TIMEOUT, find_fault(store, id, cancel)).await {
+            Ok(Ok(Some(reason))) => {
+                tracing::warn!(repository.id = id.0, reason, "read test failed; replica flagged");
+                store.inventory.flag(id);
+                return;
+            }
+            Ok(Ok(None)) => tracing::debug!(repository.id = id.0, "read test passed"),
+            Ok(Err(error)) => tracing::warn!(repository.id = id.0, %error, "read test could not run"),
+            Err(_) => tracing::warn!(repository.id = id.0, "read test timed out"),
+        }
+        tokio::time::sleep(started.elapsed() * IDLE_FACTOR).await;
+    }
+
+    fn queued(&self) -> MutexGuard<'_, HashSet<RepositoryId>> {
+        self.queued.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+/// Returns git's error message if git cannot read the replica.
+async fn find_fault(
+    store: &Store,
+    id: RepositoryId,
+    cancel: &CancellationToken,
+) -> anyhow::Result<Option<String>> {
+    let path = content::directory(store, id).await?;
+    for command in COMMANDS {
+        let mut git = store.git.command(Some(&path), command.split(' ').map(Into::into).collect()).spawn()?;
+        git.stdin = None;
+        if let Some(mut stdout) = git.stdout.take() {
+            tokio::io::copy(&mut stdout, &mut tokio::io::sink()).await?;
+        }
+        let exit = git.finish(EXIT_TIMEOUT, cancel).await?;
+        if !exit.ok() {
+            anyhow::ensure!(!exit.was_starved(), "git ran out of resources: {}", exit.words());
+            return Ok(Some(exit.words()));
+        }
+    }
+    Ok(None)
+}

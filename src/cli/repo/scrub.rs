@@ -1,0 +1,91 @@
+//! `trued repo scrub`: requests a scrub and optionally waits for the results.
+
+use crate::cli::args::{Change, Global};
+use crate::cli::client::Client;
+use crate::cli::failure::{Exit, Failure};
+use crate::cli::{drain, output};
+use crate::http::shapes::{Changed, ReplicaShown, RepositoryShown, ScrubRequest, Why};
+use crate::model::Millis;
+use crate::model::amount::counted;
+use crate::model::fleet::ReplicaState;
+use std::time::Duration;
+use tokio::time::Instant;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) async fn run(
+    global: &Global,
+    name: &str,
+    wait: bool,
+    timeout: Option<&str>,
+    change: Change,
+) -> anyhow::Result<Exit> {
+    let (client, deadline) = (Client::new(global)?, drain::until(timeout)?);
+    let repository: RepositoryShown = client.get(&["repositories", name], &[]).await?;
+    let subject = [("subject", format!("repository:{}", repository.id))];
+    let requested_at = client.get::<Why>(&["why"], &subject).await?.now;
+    let request = ScrubRequest { reason: change.reason, dry_run: change.dry_run };
+    let mut response: Changed = client.post(&["repositories", name, "scrub"], &request).await?;
+    let mut exit = Exit::Done;
+    if wait && response.changed {
+        (exit, response.message) = loop {
+            let history: Why = client.get(&["why"], &subject).await?;
+            if let Some(report) = report(&history, requested_at) {
+                break report;
+            }
+            if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
+                let message = format!("timed out waiting for the scrub of {name}; the scrub continues");
+                let hint = format!("`trued why {name}` shows its progress");
+                return Err(Failure::new(Exit::TimedOut, message).hint(hint).into());
+            }
+            tokio::time::sleep(POLL_INTERVAL).await;
+        };
+    }
+    output::answer(global.output, &response, || response.message.clone())?;
+    Ok(exit)
+}
+
+/// Returns the exit code and the results, or `None` while a reachable replica awaits its scrub or repair.
+fn report(history: &Why, requested_at: Millis) -> Option<(Exit, String)> {
+    let replicas = history.repository.iter().flat_map(|repository| &repository.replicas);
+    let (healthy, unfinished): (Vec<_>, Vec<_>) = replicas
+        .filter(|replica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving))
+        .partition(|replica| replica.in_sync && !replica.scrub_pending);
+    let is_reachable =
+        |replica: &&ReplicaShown| !matches!(replica.left_out.as_deref(), Some("offline" | "other root"));
+    // An attempt updates its replica shortly before it records its own result.
+    let is_running =
+        history.attempts.iter().any(|attempt| attempt.step == "scrub" && attempt.finished_at.is_none());
+    if is_running || unfinished.iter().any(is_reachable) {
+        return None;
+    }
+    let attempts = history.attempts.iter().rev().filter(|attempt| attempt.finished_at >= Some(requested_at));
+    let rows = attempts.map(|attempt| {
+        vec![
+            attempt.destination.clone().unwrap_or_default(),
+            attempt.repair.clone(),
+            attempt.state.clone(),
+            attempt.message.clone().unwrap_or_default(),
+        ]
+    });
+    let mut lines = vec![
+        output::table(&["FILESERVER", "REPAIR", "OUTCOME", "RESULT"], rows),
+        format!("{}: {} checked and healthy", history.subject, counted(healthy.len(), "replica")),
+    ];
+    for replica in &unfinished {
+        lines.push(format!("{} is unavailable; its replica is checked when it returns", replica.fileserver));
+    }
+    let exit = if unfinished.is_empty() && !healthy.is_empty() { Exit::Done } else { Exit::Open };
+    Some((exit, lines.join("\n")))
+}
+
+/// Formats the `SCRUBBED` column of `repo show`.
+pub(super) fn status(replica: &ReplicaShown, now: Millis) -> String {
+    if replica.corruption.is_some() {
+        "corrupt".to_owned()
+    } else if replica.scrub_pending {
+        "pending".to_owned()
+    } else {
+        output::moment_or_dash(replica.scrubbed_at, now)
+    }
+}

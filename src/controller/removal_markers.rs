@@ -1,0 +1,67 @@
+//! Delivers removal markers to agents, so that a database rebuilt from disks keeps removed repositories removed.
+//!
+//! The API delivers them before it responds, and a controller loop retries the rest. Delivery is idempotent and
+//! agents keep the newest marker, so no lease is needed.
+
+use super::Shared;
+use crate::database::Database;
+use crate::database::removal_markers::{self, PendingMarker};
+use crate::fleet::Agents;
+use crate::model::id::RepositoryId;
+use futures::future::join_all;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
+/// Short, because an API request waits for it.
+const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
+
+/// Retries undelivered markers until stopped.
+pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+    let retry = async {
+        loop {
+            tokio::time::sleep(shared.chance.around(RETRY_INTERVAL)).await;
+            let mut first = RepositoryId(0);
+            while let Some(last) =
+                deliver(&shared.database, &shared.agents, first..=RepositoryId(i64::MAX)).await
+            {
+                first = RepositoryId(last.0 + 1);
+            }
+        }
+    };
+    stop.run_until_cancelled(retry).await;
+}
+
+/// Delivers one batch of pending markers of the repositories in `ids`, and returns the last repository of the batch.
+/// Failures are logged, and their markers stay queued.
+pub async fn deliver(
+    db: &Database,
+    agents: &Agents,
+    ids: RangeInclusive<RepositoryId>,
+) -> Option<RepositoryId> {
+    let batch = removal_markers::pending(db, ids).await;
+    let batch =
+        batch.inspect_err(|error| tracing::warn!(%error, "cannot deliver removal markers; retrying")).ok()?;
+    let results = join_all(batch.iter().map(|pending| deliver_one(db, agents, pending))).await;
+    for (pending, result) in batch.iter().zip(results) {
+        if let Err(error) = result {
+            tracing::warn!(
+                repository.id = pending.repository.0, fileserver.name = pending.agent.name, %error,
+                "removal marker delivery failed; retrying"
+            );
+        }
+    }
+    batch.last().map(|pending| pending.repository)
+}
+
+async fn deliver_one(
+    db: &Database,
+    agents: &Agents,
+    pending: &PendingMarker,
+) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
+    let call = agents.put_removal_marker(&pending.agent, pending.repository, &pending.marker);
+    tokio::time::timeout(AGENT_TIMEOUT, call).await??;
+    Ok(removal_markers::acknowledge(db, pending).await?)
+}

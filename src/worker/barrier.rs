@@ -1,0 +1,62 @@
+//! An attempt's handle on its repository's write barrier.
+//!
+//! Steps first run optimistically. Only when a push invalidates their work do they raise the
+//! barrier, so attempts on idle repositories cost no extra SQL.
+
+use crate::database::pushes::{self, barrier};
+use crate::database::{self, Database};
+use crate::model::Millis;
+use crate::model::id::RepositoryId;
+use std::time::Duration;
+use tokio::sync::Mutex;
+use tokio::time::Instant;
+
+/// Interval between checks for the open push to close.
+const POLL: Duration = Duration::from_millis(20);
+
+/// The barrier of one attempt. If the worker dies, the barrier expires on its own.
+#[derive(Default)]
+pub(super) struct WriteBarrier(Mutex<Option<Lease>>);
+
+#[derive(Clone, Copy)]
+struct Lease {
+    repository: RepositoryId,
+    until: Millis,
+    raised_at: Instant,
+}
+
+impl WriteBarrier {
+    /// Raises the barrier and waits for the open push to close. Returns whether the repository is
+    /// now quiescent. An expired barrier is not raised again until it has been released, which
+    /// bounds the delay that a retry loop can impose on pushes.
+    pub(super) async fn raise(
+        &self,
+        db: &Database,
+        repository: RepositoryId,
+        epoch: i64,
+    ) -> database::Result<bool> {
+        let mut slot = self.0.lock().await;
+        if slot.is_none() {
+            let until = barrier::raise(db, repository, epoch).await?;
+            *slot = until.map(|until| Lease { repository, until, raised_at: Instant::now() });
+        }
+        while slot.is_some_and(|lease| lease.raised_at.elapsed() < barrier::LIFETIME) {
+            match pushes::standing(db, repository).await?.ahead {
+                None => return Ok(true),
+                // An in-doubt push does not close without recovery.
+                Some(push) if push.left_ms < 0 || push.undecided.is_some() => break,
+                Some(_) => tokio::time::sleep(POLL).await,
+            }
+        }
+        Ok(false)
+    }
+
+    /// Lets pushes continue. Does nothing if the barrier is not raised.
+    pub(super) async fn release(&self, db: &Database) {
+        let Some(lease) = self.0.lock().await.take() else { return };
+        if let Err(error) = barrier::release(db, lease.repository, lease.until).await {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "cannot release the write barrier; pushes wait until it expires");
+        }
+    }
+}

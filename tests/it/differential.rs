@@ -1,0 +1,167 @@
+//! Runs real client operations against a router and against stock git, and compares the outcomes and final refs.
+//!
+//! The table is `differential/operations.txt`. Set `TRUED_TEST_OPERATION` to run only rows that contain some text.
+//! Operations receive nothing but a URL, so another transport needs only another [`Transport`] value.
+//! `conformance` covers requests that git's own client cannot send.
+
+mod http_backend;
+
+use crate::push::equal;
+use crate::router::clone_url;
+use crate::support::source::references;
+use crate::support::up::Up;
+use http_backend::HttpBackend;
+use std::path::Path;
+use std::process::{Command, Stdio};
+
+const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential");
+
+#[test]
+fn client_operations_match_stock_git_over_http() {
+    let up = Up::start(&["--fileservers", "3"]);
+    let stock = HttpBackend::start(&up.sources());
+    up.done(&["repo", "create", "probe"]);
+    let router = clone_url(&up, "probe");
+    compare_all(&up, &Transport { stock: &stock.url, router: router.trim_end_matches("/probe.git") });
+}
+
+/// Base URLs of the two servers. The stock server serves [`Up::sources`].
+struct Transport<'a> {
+    stock: &'a str,
+    router: &'a str,
+}
+
+/// One row of the table, whose header documents the fields.
+struct Operation<'a> {
+    line: usize,
+    fixture: &'a str,
+    script: &'a str,
+    expected: Expected<'a>,
+}
+
+#[derive(Debug, Clone, Copy)]
+enum Expected<'a> {
+    Success,
+    Failure(&'a str),
+    Same,
+    Limit(&'a str),
+}
+
+/// The result of a script. `stdout` ends with the client's refs.
+#[derive(Debug)]
+struct Outcome {
+    code: Option<i32>,
+    stdout: String,
+    stderr: String,
+}
+
+fn parse(table: &str) -> Vec<Operation<'_>> {
+    let (mut fixture, mut operations) = ("", Vec::new());
+    for (row, line) in table.lines().zip(1..).filter(|(row, _)| !row.is_empty() && !row.starts_with('#')) {
+        if let Some(section) = row.strip_prefix('[') {
+            fixture = section.trim_end_matches(']');
+            continue;
+        }
+        let (script, expected) = row.split_once(" => ").unwrap_or((row, ""));
+        let expected = match expected.split_once(": ").unwrap_or((expected, "")) {
+            ("", _) => Expected::Success,
+            ("fails", message) => Expected::Failure(message),
+            ("same", _) => Expected::Same,
+            ("limit", message) => Expected::Limit(message),
+            (other, _) => panic!("operations.txt:{line}: unknown expectation {other}"),
+        };
+        operations.push(Operation { line, fixture, script, expected });
+    }
+    operations
+}
+
+fn compare_all(up: &Up, transport: &Transport<'_>) {
+    let table = std::fs::read_to_string(format!("{FILES}/operations.txt")).unwrap();
+    let filter = std::env::var("TRUED_TEST_OPERATION").unwrap_or_default();
+    let mut operations = parse(&table);
+    operations.retain(|operation| operation.script.contains(&filter));
+    assert!(!operations.is_empty(), "no operation contains {filter:?}");
+    let fixtures = tempfile::tempdir().unwrap();
+    let created = run("create_fixtures", fixtures.path(), "unused");
+    assert_eq!(created.code, Some(0), "{created:?}");
+    let failures: Vec<_> = operations
+        .iter()
+        .filter_map(|operation| {
+            let difference = compare(up, transport, fixtures.path(), operation).err()?;
+            Some(format!("operations.txt:{}: {}\n{difference}", operation.line, operation.script))
+        })
+        .collect();
+    assert!(
+        failures.is_empty(),
+        "{} of {} failed:\n{}",
+        failures.len(),
+        operations.len(),
+        failures.join("\n\n")
+    );
+}
+
+fn compare(
+    up: &Up,
+    transport: &Transport<'_>,
+    fixtures: &Path,
+    operation: &Operation<'_>,
+) -> Result<(), String> {
+    let writes = operation.script.contains("push");
+    let name = if writes { format!("row-{}", operation.line) } else { operation.fixture.to_owned() };
+    let repository = up.sources().join(format!("{name}.git"));
+    if !repository.exists() {
+        let copied =
+            Command::new("cp").arg("-R").arg(fixtures.join(operation.fixture)).arg(&repository).status();
+        assert!(copied.unwrap().success());
+        up.done(&["repo", "import", repository.to_str().unwrap()]);
+    }
+    let initial_refs = references(&repository);
+    let [stock, router] = [transport.stock, transport.router]
+        .map(|base| run(operation.script, fixtures, &format!("{base}/{name}.git")));
+    let same = stock.code == router.code && stock.stdout == router.stdout;
+    let fails_with =
+        |outcome: &Outcome, message: &str| outcome.code != Some(0) && outcome.stderr.contains(message);
+    let as_expected = match operation.expected {
+        Expected::Success => same && stock.code == Some(0),
+        Expected::Failure(message) => same && fails_with(&stock, message) && fails_with(&router, message),
+        Expected::Same => same,
+        Expected::Limit(message) => stock.code == Some(0) && fails_with(&router, message),
+    };
+    if !as_expected {
+        return Err(format!("expected {:?}\nstock: {stock:?}\nrouter: {router:?}", operation.expected));
+    }
+    if writes {
+        let is_limit = matches!(operation.expected, Expected::Limit(_));
+        let expected = if is_limit { initial_refs } else { references(&repository) };
+        let actual = equal(|| up.copies(&name), 3);
+        if actual != expected {
+            return Err(format!("expected refs:\n{expected}\nreplica refs:\n{actual}"));
+        }
+        if let Some(replica) = up.copies(&name).iter().find(|replica| replica.path.join("shallow").exists()) {
+            return Err(format!("the replica on {} became shallow", replica.fileserver));
+        }
+    }
+    Ok(())
+}
+
+/// Runs a script in an empty directory, stopping at the first failed command.
+fn run(script: &str, fixtures: &Path, url: &str) -> Outcome {
+    let directory = tempfile::tempdir().unwrap();
+    let output = isolated("timeout")
+        .args(["120", "bash", "-c", &format!(". '{FILES}/prelude.sh'; {script}")])
+        .current_dir(&directory)
+        .env("FIXTURES", fixtures)
+        .env("URL", url)
+        .stdin(Stdio::null())
+        .output()
+        .expect("bash runs");
+    let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace(url, "$URL");
+    Outcome { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
+}
+
+/// Builds a command that ignores the user's locale, proxies and git configuration.
+fn isolated(program: &str) -> Command {
+    let mut command = Command::new(program);
+    command.env_clear().env("PATH", std::env::var_os("PATH").unwrap()).env("GIT_CONFIG_NOSYSTEM", "1");
+    command
+}

@@ -1,0 +1,194 @@
+//! Reads through a router: bad requests, corrupt replicas, pausing clients, archives and hidden refs.
+
+use crate::references::post;
+use crate::router::{client, clone_url, done, said};
+use crate::support::source::{git, git_passes, heavy, small};
+use crate::support::up::{Up, are_whole};
+use crate::support::{secs, until};
+use serde_json::json;
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+use std::path::Path;
+
+const V2: &str = "Git-Protocol: version=2\r\n";
+
+/// Imports a repository named `thing` and returns its URL.
+fn import(up: &Up, source: &Path) -> String {
+    up.done(&["repo", "import", source.to_str().unwrap()]);
+    clone_url(up, "thing")
+}
+
+/// Encodes `|`-separated lines as pkt-lines. `0000` and `0001` are sent literally.
+fn packets(lines: &str) -> Vec<u8> {
+    let encode = |line: &str| match line {
+        "0000" | "0001" => line.to_owned(),
+        _ => format!("{:04x}{line}\n", line.len() + 5),
+    };
+    lines.split('|').map(encode).collect::<String>().into_bytes()
+}
+
+fn send(url: &str, service: &str, headers: &str, body: &[u8]) -> TcpStream {
+    let (host, path) = url.trim_start_matches("http://").split_once('/').unwrap();
+    let mut stream = TcpStream::connect(host).unwrap();
+    stream.set_read_timeout(Some(secs(60))).unwrap();
+    let head = format!(
+        "POST /{path}/git-{service} HTTP/1.0\r\nContent-Type: application/x-git-{service}-request\r\n\
+         Content-Length: {}\r\n{headers}\r\n",
+        body.len()
+    );
+    stream.write_all(&[head.as_bytes(), body].concat()).unwrap();
+    stream
+}
+
+/// Returns the response up to its end or a connection reset.
+fn response(mut stream: TcpStream) -> String {
+    let mut bytes = Vec::new();
+    let _ = stream.read_to_end(&mut bytes);
+    String::from_utf8_lossy(&bytes).into_owned()
+}
+
+#[test]
+fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
+    let up = Up::start(&[]);
+    let source = small(&up.sources(), "thing", 2);
+    let (url, tip) = (import(&up, &source), git(&source, &["rev-parse", "main"]));
+    for version in ["protocol.version=0", "protocol.version=2"] {
+        let output =
+            client(up.directory.path(), &["-c", version, "clone", "--shallow-since=@4000000000 +0000", &url]);
+        assert!(said(&output).contains("no commits selected for shallow requests"), "{}", said(&output));
+    }
+    assert!(up.metrics().contains("read_tries_total{outcome=\"git-failed\"} 2\n"), "{}", up.metrics());
+    let check = |headers: &str, body: &[u8], expected: &str| {
+        let text = response(send(&url, "upload-pack", headers, body));
+        assert!(text.contains(expected), "{headers}{expected}: {text}");
+        drop(send(&url, "upload-pack", headers, body));
+    };
+    for (line, reason) in [
+        (format!("want {}", "1".repeat(40)), "not our ref"),
+        (format!("shallow {}", git(&source, &["rev-parse", "main:file"])), "invalid shallow object"),
+        ("filter nonsense".into(), "invalid filter-spec"),
+        ("filter sparse:oid=main:file".into(), "not supported"),
+        ("deepen-not missing".into(), "deepen-not"),
+        ("deepen-not main".into(), "no commits selected"),
+        ("deepen-not Out of memory".into(), "deepen-not"),
+        ("nonsense".into(), "nonsense"),
+    ] {
+        check("", &packets(&format!("want {tip} filter|{line}|0000|done")), reason);
+        check(V2, &packets(&format!("command=fetch|0001|want {tip}|{line}|done|0000")), reason);
+    }
+    for version in ["", V2] {
+        check(version, b"0012command=fetch\n0032want", "ERR ");
+        check(version, &vec![b'z'; 2 << 20], "bad line length");
+        let gzip = format!("{version}Content-Encoding: gzip\r\n");
+        check(&gzip, b"\x1f\x8b\x08\0\0\0\0\0\0\x03\x33", "not valid gzip");
+        check(&gzip, &vec![b'z'; 2 << 20], "not valid gzip");
+    }
+    let metrics = up.metrics();
+    for tries in metrics.lines().filter(|line| line.starts_with("trued_router_read_tries_total")) {
+        assert!(tries.contains("\"begun\"") || tries.contains("\"git-"), "{tries}");
+    }
+    assert!(metrics.contains("trued_router_fileservers_offline 0"), "{metrics}");
+    assert!(!up.said().contains("replica flagged"), "{}", up.said());
+    done(up.directory.path(), &["clone", "-q", &url]);
+}
+
+#[test]
+fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
+    let up = Up::start(&[]);
+    let source = heavy(&up.sources(), "thing", 1 << 20);
+    std::fs::write(source.join("z"), "the last object in the pack\n").unwrap();
+    git(&source, &["add", "z"]);
+    git(&source, &["commit", "-q", "--amend", "-m", "two files"]);
+    let url = import(&up, &source);
+    up.met(60);
+    let replica = up.copies("thing").remove(0).path;
+    let mut files =
+        std::fs::read_dir(replica.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
+    let pack = files.find(|path| path.extension().is_some_and(|extension| extension == "pack")).unwrap();
+    // Simulate bit rot: the size, modification time and trailer stay the same.
+    let metadata = pack.metadata().unwrap();
+    std::fs::set_permissions(&pack, std::os::unix::fs::PermissionsExt::from_mode(0o644)).unwrap();
+    let file = std::fs::OpenOptions::new().write(true).open(&pack).unwrap();
+    std::os::unix::fs::FileExt::write_all_at(&file, b"rot", metadata.len() - 30).unwrap();
+    file.set_modified(metadata.modified().unwrap()).unwrap();
+
+    // An archive inflates each object on the server. A clone would copy the corrupt bytes and fail on the client.
+    let download = || response(send(&url, "upload-archive", V2, &packets("argument main|0000")));
+    let complete = || download().contains("the last object in the pack");
+    until(
+        "a read reaches the corrupt replica",
+        secs(60),
+        || if complete() { Err(up.said()) } else { Ok(()) },
+    );
+    assert!((0..5).all(|_| complete()), "later reads use another replica: {}", up.said());
+    until("the replica is repaired", secs(120), || {
+        let replicas = up.copies("thing");
+        are_whole(&replicas, &source)?;
+        if replicas.iter().all(|one| git_passes(&one.path, &["fsck", "--full"])) {
+            Ok(())
+        } else {
+            Err(up.said())
+        }
+    });
+    assert!(up.said().contains("read test failed"), "{}", up.said());
+}
+
+#[test]
+fn a_client_that_pauses_receives_the_whole_pack() {
+    let up = Up::start(&[]);
+    let source = heavy(&up.sources(), "thing", 30 << 20);
+    let request = packets(&format!("want {} side-band-64k|0000|done", git(&source, &["rev-parse", "main"])));
+    let mut stream = send(&import(&up, &source), "upload-pack", "", &request);
+    let mut received = vec![0; 200_000];
+    stream.read_exact(&mut received).unwrap();
+    std::thread::sleep(secs(15));
+    stream.read_to_end(&mut received).unwrap();
+    assert!(received.len() > 30 << 20 && received.ends_with(b"0000"), "{} bytes", received.len());
+}
+
+#[test]
+fn archives_contain_repository_files_only() {
+    let up = Up::start(&[]);
+    let url = import(&up, &small(&up.sources(), "thing", 1));
+    for (arguments, expected) in [
+        ("argument main", "thing 0\n"),
+        ("argument missing", "no such ref: missing"),
+        ("argument --add-file=config|argument main", "archiver died"),
+        ("argument --output=stray|argument main", "archiver died"),
+    ] {
+        let text = response(send(&url, "upload-archive", V2, &packets(&format!("{arguments}|0000"))));
+        assert!(
+            text.contains("x-git-upload-archive-result") && text.contains(expected),
+            "{arguments}: {text}"
+        );
+    }
+}
+
+#[test]
+fn hidden_refs_are_invisible_to_clients_and_still_replicated() {
+    let config = tempfile::NamedTempFile::new().unwrap();
+    std::fs::write(config.path(), "[router]\nhide_refs = \"refs/pull/ !refs/pull/open\"\n").unwrap();
+    let up = Up::start(&["--config", config.path().to_str().unwrap()]);
+    let source = small(&up.sources(), "thing", 1);
+    let hidden = git(&source, &["commit-tree", "-m", "hidden", "main^{tree}"]);
+    git(&source, &["update-ref", "refs/pull/1", &hidden]);
+    git(&source, &["update-ref", "refs/pull/open", "main"]);
+    let url = import(&up, &source);
+    for version in ["protocol.version=0", "protocol.version=1", "protocol.version=2"] {
+        let listed = done(&source, &["-c", version, "ls-remote", &url]);
+        assert!(listed.contains("refs/pull/open") && !listed.contains("refs/pull/1"), "{version}: {listed}");
+    }
+    for (refspec, action) in [("+main:refs/pull/1", "updating"), (":refs/pull/1", "deleting")] {
+        let output = said(&client(&source, &["push", &url, refspec]));
+        assert!(output.contains(&format!("deny {action} a hidden ref")), "{output}");
+    }
+    done(up.directory.path(), &["clone", "-q", "--mirror", &url, "mirror"]);
+    done(&up.directory.path().join("mirror"), &["push", "--mirror", &url]);
+
+    let change = json!({ "changes": [{ "name": "refs/pull/2", "old": null, "new": hidden }] });
+    let (status, result) = post(&up, "/api/v1/repositories/thing/references", &change);
+    assert!(status == 200 && result["changes"][0]["refused"].is_null(), "{result:#}");
+    git(&source, &["update-ref", "refs/pull/2", &hidden]);
+    git(&up.copies("thing")[0].path, &["update-ref", "-d", "refs/pull/1"]);
+    until("every replica has the hidden refs", secs(120), || are_whole(&up.copies("thing"), &source));
+}
