@@ -12,7 +12,7 @@
 -- param:      max_packs = 100
 -- param:      min_rest = 30s
 -- param:      most = 20000
--- recheck:    SELECT 1 FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = :repository_id AND r.fileserver_id = :fileserver_id AND r.in_sync AND r.state = 'live' AND f.health = 'online' AND (r.loose > :loose OR (r.bytes > :size AND NOT r.indexed) OR (r.packs > :packs AND (SELECT h.id FROM attempt_history h WHERE h.repository_id = r.repository_id AND h.finished_at > :now - :rest AND h.destination_id = r.fileserver_id AND h.step = 'repack' AND h.outcome = 'succeeded' AND (r.packs <= :max_packs OR h.finished_at + 4 * (h.finished_at - h.started_at) > :now - :min_rest) LIMIT 1) IS NULL))
+-- recheck:    SELECT 1 FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = :repository_id AND r.fileserver_id = :fileserver_id AND r.in_sync AND r.state = 'live' AND f.health = 'online' AND (r.loose > :loose OR (r.bytes > :size AND NOT r.indexed) OR (r.packs > :packs AND (SELECT h.id FROM attempt_history h WHERE h.repository_id = r.repository_id AND h.finished_at > :now - :rest AND h.destination_id = r.fileserver_id AND h.step = 'repack' AND h.outcome = 'succeeded' AND (r.packs <= :max_packs OR h.finished_at + 4 * COALESCE(h.finished_at - h.started_at, 0) > :now - :min_rest) LIMIT 1) IS NULL))
 --
 -- A clone of a repository in many packs, or of a large one without a bitmap, costs a
 -- minute of a processor that it could have in seconds.
@@ -39,7 +39,7 @@ SELECT r.repository_id, r.fileserver_id, 30 AS priority,
             AND (SELECT h.id FROM attempt_history h
                   WHERE h.repository_id = r.repository_id AND h.finished_at > :now - :rest
                     AND h.destination_id = r.fileserver_id AND h.step = 'repack' AND h.outcome = 'succeeded'
-                    AND (r.packs <= :max_packs OR h.finished_at + 4 * (h.finished_at - h.started_at) > :now - :min_rest)
+                    AND (r.packs <= :max_packs OR h.finished_at + 4 * COALESCE(h.finished_at - h.started_at, 0) > :now - :min_rest)
                   LIMIT 1) IS NULL))
    AND r.in_sync AND r.state = 'live'
    AND r.fileserver_id NOT IN (SELECT id FROM fileservers WHERE health <> 'online')

@@ -161,3 +161,18 @@ fn replicas_that_are_corrupt_in_different_objects_are_salvaged() {
         assert!(fs::read_dir(quarantine).expect("a directory").count() > 0, "{replica:?}");
     }
 }
+
+#[test]
+fn waiting_for_a_scrub_ends_when_salvage_fails() {
+    let directory = tempfile::tempdir().expect("a directory");
+    let mut fleet = start(directory.path());
+    let source = small(directory.path(), "project", 2);
+    fleet.done(&["repo", "import", source.to_str().expect("UTF-8")]);
+    for replica in fleet.copies("project") {
+        edit(&prepare(&replica.path, "pack"), |bytes| bytes[20] ^= 1);
+    }
+    fleet.start_worker();
+    let output = fleet.run(&["repo", "scrub", "project", "--wait", "--timeout", "120s"]);
+    assert_eq!(output.status.code(), Some(3), "{output:?}");
+    assert!(String::from_utf8_lossy(&output.stdout).contains("salvage failed"), "{output:?}");
+}

@@ -1,7 +1,7 @@
 //! Disks against the database, the database from disks alone, and damage that only reading everything finds.
 
 use crate::files::metrics;
-use crate::removal::{evaluate, evaluated_until_met};
+use crate::removal::evaluated_until_met;
 use crate::support::engine::{Engine, postgres_server};
 use crate::support::fleet::Fleet;
 use crate::support::source::{git, heavy, references, small};
@@ -249,7 +249,7 @@ fn damage_in_the_only_copy_is_said_and_nothing_is_removed() {
 fn a_stale_lock_on_a_reference_is_removed_and_the_copy_resynced() {
     let directory = tempfile::tempdir().expect("a directory");
     let engine = Engine::sqlite(directory.path());
-    // Goals are evaluated when the test asks for it: two evaluations must do.
+    // With a yearly schedule, only early evaluations can heal the replica.
     let settings = "[goals]\nschedule = \"0 0 0 1 1 *\"\n";
     let mut fleet = Fleet::start(directory.path(), &engine.url, 3, settings);
     fleet.start_worker();
@@ -264,18 +264,7 @@ fn a_stale_lock_on_a_reference_is_removed_and_the_copy_resynced() {
         std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
         std::fs::write(path, "").expect("written");
     }
-    // One that begins before the agent's next look at its disk sees nothing yet.
-    until("the first evaluation sees that something changed", secs(60), || {
-        let output = fleet.run(&["goal", "evaluate", "replicas-verified"]);
-        if output.status.code() == Some(3) { Ok(()) } else { Err(fleet.said()) }
-    });
-    let whole = || are_whole(&fleet.copies("locked"), &source);
-    until("it was verified", secs(60), || {
-        let known = fleet.copies("locked").iter().any(|one| !one.in_sync);
-        if known { Ok(()) } else { whole() }
-    });
-    let _ = evaluate(&fleet);
-    until("the copy is whole again after the second", secs(60), whole);
+    until("the replica is repaired", secs(120), || are_whole(&fleet.copies("locked"), &source));
     assert!(locks.iter().all(|lock| !copy.path.join(lock).exists()));
     until("it is counted", secs(60), || {
         let metrics = metrics(&fleet);

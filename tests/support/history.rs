@@ -73,6 +73,8 @@ pub fn assert_evaluated_once_a_schedule(url: &str, schedule: &str) {
     };
     let twice: Vec<_> = rows
         .windows(2)
+        // Corruption triggers early evaluations of these two goals by design.
+        .filter(|two| !["replicas-match", "replicas-verified"].contains(&two[0].0.as_str()))
         .filter(|two| two[0].0 == two[1].0 && for_one_time(&two[0].0, two[0].1, two[1].1))
         .collect();
     let gaps = rows.windows(2).filter(|two| two[0].0 == two[1].0).map(|two| two[1].1 - two[0].1);

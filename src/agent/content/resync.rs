@@ -36,7 +36,7 @@ pub(super) async fn resync(
         return rebuild(store, source, ask, work, "it was not there").await;
     }
     if ask.rebuild {
-        return rebuild(store, source, ask, work, "a new copy was asked for").await;
+        return rebuild(store, source, ask, work, "the replica could not be repaired in place").await;
     }
     match mend(store, source, ask, work).await {
         Err(refusal) if refusal.code == RefusalCode::Damaged => {

@@ -56,7 +56,16 @@ fn report(history: &Why, requested_at: Millis) -> Option<(Exit, String)> {
     // An attempt updates its replica shortly before it records its own result.
     let is_running =
         history.attempts.iter().any(|attempt| attempt.step == "scrub" && attempt.finished_at.is_none());
-    if is_running || unfinished.iter().any(is_reachable) {
+    // Without an in-sync replica, a resync is a salvage, and waiting for its retries rarely helps.
+    let salvage_failed = healthy.is_empty()
+        && unfinished.iter().all(|replica| !replica.in_sync)
+        && history.attempts.iter().any(|attempt| {
+            attempt.step == "resync"
+                && attempt.source.is_none()
+                && attempt.state == "failed"
+                && attempt.finished_at >= Some(requested_at)
+        });
+    if !salvage_failed && (is_running || unfinished.iter().any(is_reachable)) {
         return None;
     }
     let attempts = history.attempts.iter().rev().filter(|attempt| attempt.finished_at >= Some(requested_at));
@@ -72,7 +81,10 @@ fn report(history: &Why, requested_at: Millis) -> Option<(Exit, String)> {
         output::table(&["FILESERVER", "REPAIR", "OUTCOME", "RESULT"], rows),
         format!("{}: {} checked and healthy", history.subject, counted(healthy.len(), "replica")),
     ];
-    for replica in &unfinished {
+    if salvage_failed {
+        lines.push("every replica is corrupt and salvage failed; see the NO_COPY runbook".to_owned());
+    }
+    for replica in unfinished.iter().filter(|replica| !is_reachable(replica)) {
         lines.push(format!("{} is unavailable; its replica is checked when it returns", replica.fileserver));
     }
     let exit = if unfinished.is_empty() && !healthy.is_empty() { Exit::Done } else { Exit::Open };

@@ -90,6 +90,10 @@ async fn taken(
                 }
                 return Err(history_lost(facts, fileserver_id, answer.journal_version));
             }
+            // Matching refs say nothing about objects. Only its own resync may return a sibling to service.
+            Ok(_) if !here && facts.replica(fileserver_id).is_some_and(|replica| !replica.in_sync) => {
+                continue;
+            }
             Ok(answer) => Some(answer.checksum),
             Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => {
                 if !here {

@@ -100,9 +100,7 @@ fn taken(task: &Task<'_>, seen: &VerifyAnswer) -> Taken {
 fn verdict(facts: &Facts, seen: &VerifyAnswer) -> String {
     match (&seen.problem, seen.checksum) {
         (Some(problem), _) => format!("damaged: {problem}"),
-        (None, checksum) if checksum.is_some() && checksum == facts.repository.checksum => {
-            "as it ought to be".into()
-        }
+        (None, checksum) if checksum.is_some() && checksum == facts.repository.checksum => "healthy".into(),
         _ => "its references are not the definitive ones".into(),
     }
 }

@@ -45,6 +45,18 @@ async fn a_push_that_ends_amid_the_questions_is_no_lost_history(scratch) {
     tokio::join!(pushing, asking);
 }
 
+async fn a_resync_does_not_return_a_corrupt_sibling_with_matching_refs_to_service(scratch) {
+    let mut fleet = fleet(scratch, 3, 3).await;
+    fleet.number(
+        "UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 2 \
+         RETURNING fileserver_id",
+    ).await;
+    fleet.admit(Step::Resync, Some(1), 3).await;
+    let (outcome, message) = fleet.end().await;
+    assert_eq!(outcome, "succeeded", "{message}");
+    assert!(!fleet.replica(2).await.unwrap().in_sync);
+}
+
 async fn a_push_while_a_source_is_verified_is_not_that_sources_fault(scratch) {
     let mut fleet = fleet(scratch, 3, 3).await;
     fleet.number("UPDATE replicas SET damage = 'a pack is cut off' WHERE fileserver_id = 3 RETURNING fileserver_id").await;

@@ -13,7 +13,7 @@ async fn a_scrub_that_finds_nothing_is_noted(scratch) {
     let mut fleet = fleet(scratch, 3, 3).await;
     fleet.admit(Step::Scrub, None, 2).await;
     let (outcome, message) = fleet.end().await;
-    assert_eq!((outcome.as_str(), message.as_str()), ("succeeded", "as it ought to be"));
+    assert_eq!((outcome.as_str(), message.as_str()), ("succeeded", "healthy"));
     let noted = "SELECT count(*) FROM replicas WHERE scrubbed_at IS NOT NULL AND indexed AND packs = 1";
     assert_eq!(fleet.number(noted).await, 1);
 }

@@ -207,18 +207,29 @@ fn read_index(path: &Path, hash_len: usize) -> io::Result<Vec<IndexEntry>> {
     Ok(entries)
 }
 
+/// Returns the end offset of `entry` if its bytes in `pack` match its CRC.
+fn verified_end(pack: &Path, entry: &IndexEntry, next: Option<&IndexEntry>) -> io::Result<u64> {
+    let candidates = if let Some(next) = next {
+        next.offset..=next.offset
+    } else {
+        // The trailer that follows the last entry may be truncated.
+        let length = pack.metadata()?.len();
+        length.saturating_sub(entry.oid.len() as u64)..=length
+    };
+    for end in candidates {
+        let mut checked = CrcReader::new(open_range(pack, &(entry.offset..end))?);
+        io::copy(&mut checked, &mut io::sink())?;
+        if checked.crc().sum() == entry.crc {
+            return Ok(end);
+        }
+    }
+    Err(corrupt())
+}
+
 /// Verifies the CRC of `entries[position]` in `pack` and parses its header.
 fn read_entry<'a>(pack: &'a Path, entries: &[IndexEntry], position: usize) -> io::Result<PackEntry<'a>> {
-    let IndexEntry { oid, offset, crc } = &entries[position];
-    let end = match entries.get(position + 1) {
-        Some(next) => next.offset,
-        None => pack.metadata()?.len().saturating_sub(oid.len() as u64),
-    };
-    let mut checked = CrcReader::new(open_range(pack, &(*offset..end))?);
-    io::copy(&mut checked, &mut io::sink())?;
-    if checked.crc().sum() != *crc {
-        return Err(corrupt());
-    }
+    let IndexEntry { oid, offset, .. } = &entries[position];
+    let end = verified_end(pack, &entries[position], entries.get(position + 1))?;
     let mut input = open_range(pack, &(*offset..end))?;
     let mut header = read_varint(&mut input)?;
     let base = match (header[0] >> 4) & 7 {

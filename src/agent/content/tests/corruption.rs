@@ -127,6 +127,15 @@ async fn salvage_reads_truncated_packs_and_works_without_local_refs() {
 }
 
 #[tokio::test]
+async fn salvage_recovers_the_last_object_when_every_trailer_is_truncated() {
+    let (origin, all) = replicas(Sha1).await;
+    for replica in &all {
+        edit(&pack_file(replica, "pack"), |bytes| bytes.truncate(bytes.len() - 5));
+    }
+    assert_salvaged(&origin, &all).await;
+}
+
+#[tokio::test]
 async fn salvage_regenerates_an_index_that_is_corrupt_everywhere() {
     let (origin, all) = replicas(Sha1).await;
     for replica in &all {
