@@ -213,7 +213,7 @@ async fn a_corrupt_bitmap_does_not_disqualify_a_source() {
 async fn scrub_detects_a_corrupt_size_that_makes_git_run_out_of_memory() {
     let (replica, _) = pair(&Origin::new(Sha1)).await;
     edit(&pack_file(&replica, "pack"), |bytes| {
-        bytes[13..20].copy_from_slice(b"\xff\xff\xff\xff\xff\xff\x7f")
+        bytes[13..20].copy_from_slice(b"\xff\xff\xff\xff\xff\xff\x7f");
     });
     assert!(replica.scrub().await.problem.is_some());
 }
