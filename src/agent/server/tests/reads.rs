@@ -69,9 +69,14 @@ async fn a_replica_is_flagged_when_another_served_the_same_request() {
     // A handmade replica starts out flagged. The first read rewrites its config; verification then clears the flag.
     upload_pack(&agent, "0000".to_owned()).await;
     let verify = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Verify, Some(ID), "alpha") };
-    let verified = agent.ask(Method::POST, "/v1/repositories/7/verify", &verify, r#"{"fence":null}"#).await;
-    let verified = verified.text().await.unwrap();
-    assert!(!agent.inventory().await.entries[0].changed, "{verified}");
+    // If the inventory scan sees the rewrite during a verification, the flag stays until the next one.
+    until(async || {
+        let verified =
+            agent.ask(Method::POST, "/v1/repositories/7/verify", &verify, r#"{"fence":null}"#).await;
+        verified.text().await.unwrap();
+        (!agent.inventory().await.entries[0].changed).then_some(())
+    })
+    .await;
     assert!(!upload_pack(&agent, "000dnonsense\n0000".to_owned()).await.status().is_success());
     assert!(!agent.inventory().await.entries[0].changed, "one failure is not evidence");
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
