@@ -1,35 +1,36 @@
-//! What an attempt costs that does nothing: dispatched, reminded of, claimed, rechecked, done, recorded.
+//! Measures the overhead of a no-op attempt: dispatch, notification, claim, recheck and recording.
 //!
-//! `cargo bench --bench attempts [-- SECONDS [BACKLOG…]]`: as `trued bench attempts`, with `TRUED_TEST_POSTGRES_URL` naming
-//! a server whose role may make databases, and `TRUED_TEST_REDIS_URL` a Redis, if reminders are to go that way.
-//! `-- claims` is `trued bench claims` with ten million ended attempts. Nothing is left behind. The numbers worth keeping
-//! are in `docs/performance.md`.
+//! `cargo bench --bench attempts [-- SECONDS [BACKLOG…]]` is equivalent to `trued bench attempts`.
+//! `TRUED_TEST_POSTGRES_URL` must name a server whose role can create databases. Set
+//! `TRUED_TEST_REDIS_URL` to send notifications through Redis. `-- claims` runs `trued bench
+//! claims` with ten million finished attempts. The benchmark cleans up after itself. Reference
+//! results are in `docs/performance.md`.
 
 use std::time::Duration;
 use trued::bench::{attempts, claims};
-use trued::database::scratch::Scratch;
+use trued::database::scratch::ScratchDatabase;
 
 fn main() -> anyhow::Result<()> {
-    let words: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with("--")).collect();
-    let numbers: Vec<i64> = words.iter().filter_map(|word| word.parse().ok()).collect();
-    let length = Duration::from_secs(u64::try_from(numbers.first().copied().unwrap_or(20))?);
+    let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).collect();
+    let numbers: Vec<i64> = args.iter().filter_map(|arg| arg.parse().ok()).collect();
+    let duration = Duration::from_secs(u64::try_from(numbers.first().copied().unwrap_or(20))?);
     let Ok(url) = std::env::var("TRUED_TEST_POSTGRES_URL") else {
         println!("skipped: TRUED_TEST_POSTGRES_URL is not set");
         return Ok(());
     };
     let redis = std::env::var("TRUED_TEST_REDIS_URL").ok();
     tokio::runtime::Runtime::new()?.block_on(async {
-        if words.iter().any(|word| word == "claims") {
-            let scratch = Scratch::postgres(&url).await?;
+        if args.iter().any(|arg| arg == "claims") {
+            let scratch = ScratchDatabase::postgres(&url).await?;
             let costs = claims::measure(&scratch, 20_000, 10_000_000, 20).await?;
             println!("{}", serde_json::to_string_pretty(&costs)?);
             return Ok(());
         }
         let backlogs = if numbers.len() > 1 { numbers[1..].to_vec() } else { vec![1_000, 350_000] };
         for open in backlogs {
-            let ask =
-                attempts::Ask { open, length, concurrency: attempts::CONCURRENCY, redis: redis.clone() };
-            let cost = attempts::measure(Scratch::postgres(&url).await?.database(), &ask).await?;
+            let options =
+                attempts::AttemptBenchOptions { open, duration, concurrency: attempts::CONCURRENCY, redis: redis.clone() };
+            let cost = attempts::measure(ScratchDatabase::postgres(&url).await?.database(), &options).await?;
             println!("{}", serde_json::to_string_pretty(&cost)?);
         }
         Ok(())

@@ -1,22 +1,22 @@
-//! The program on a fileserver: it owns a root directory of replicas, and answers signed requests about them.
+//! The fileserver daemon. It owns a root directory of replicas and serves signed RPCs about them.
 //!
-//! It knows nothing of SQL, goals or repairs: it does what a grant allows, one safe action at a time,
-//! and says what it saw.
+//! The agent knows nothing about SQL, goals or repairs. It performs one safe, grant-authorized
+//! action at a time and reports the result.
 
-pub mod content;
+pub mod storage;
 pub mod git;
 pub mod layout;
 pub mod store;
 
-mod admission;
+mod auth;
 mod bandwidth;
 mod durable;
-mod epochs;
-mod holds;
+mod fencing;
+mod pins;
 mod inventory;
-mod leftovers;
-mod long;
-mod parts;
+mod staging_gc;
+mod operation;
+mod trusted_keys;
 mod push;
 mod root;
 mod server;
@@ -26,261 +26,265 @@ mod status;
 pub(crate) mod testing;
 mod upload_pack;
 
-pub use inventory::sweep::SweepSettings;
+pub use inventory::scan::InventoryScanSettings;
 pub use push::PushSettings;
-pub(crate) use root::lock_alone;
+pub(crate) use root::lock_exclusive;
 
 use crate::model::Millis;
-use crate::model::grant::{Enrolment, Role};
+use crate::model::grant::{Credentials, Role};
 use crate::shutdown::Shutdown;
-use admission::Admission;
-use bandwidth::Bandwidth;
-use epochs::Epochs;
+use auth::Authorizer;
+use bandwidth::BandwidthLimiter;
+use fencing::EpochRegistry;
 use git::Git;
-use inventory::sweep::Sweeper;
-use layout::Layout;
-use parts::Parts;
-use push::Pushes;
-use server::Agent;
-use status::Monitor;
+use inventory::scan::InventoryScanner;
+use layout::RootLayout;
+use trusted_keys::TrustedKeys;
+use push::PushSessions;
+use server::AgentState;
+use status::StatusMonitor;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
-use store::Store;
+use store::ReplicaStore;
 use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
-use upload_pack::Reads;
+use upload_pack::ActiveReads;
 
-/// How long work may take to end when the agent stops: git gets TERM, two seconds, KILL.
-const STOP_WITHIN: Duration = Duration::from_secs(8);
+/// Time allowed for running work to stop at shutdown. Git gets SIGTERM, then SIGKILL two seconds
+/// later.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(8);
 
-/// Where an agent listens.
+/// The address or socket on which the agent listens.
 #[derive(Debug)]
 pub enum Listen {
-    /// At this address; port 0 takes any free one.
+    /// Binds this address. Port 0 selects a free port.
     At(SocketAddr),
-    /// On a socket that is bound and listens already.
+    /// Uses a socket that is already bound and listening.
     Bound(std::net::TcpListener),
 }
 
-/// What an agent starts with.
+/// Startup options of an agent.
 #[derive(Debug)]
-pub struct Options {
-    /// Who it is, whom it believes, the checksum key.
-    pub enrolment: Enrolment,
-    /// Its root; made and set up when it is new.
+pub struct AgentOptions {
+    /// The agent's identity, trusted keys and checksum key.
+    pub credentials: Credentials,
+    /// Root directory. Created and initialized on first use.
     pub root: PathBuf,
-    /// Where it listens.
+    /// Listen address or socket.
     pub listen: Listen,
-    /// Bytes that its repositories may use. Default: none, what the disk has.
+    /// Bytes available to repositories. Default: `None`, the size of the disk.
     pub capacity: Option<i64>,
-    /// Bytes per second that all copies share, in and out. Default 0: no bound.
+    /// Bandwidth shared by all inbound and outbound transfers, in bytes per second. Default: 0,
+    /// unlimited.
     pub bytes_per_second: i64,
-    /// Bytes per second for verifying the packs of replicas that serve clients; 0 disables it. Default: 8 MiB.
+    /// Bytes per second for verifying the packs of replicas that serve clients; 0 disables it.
+    /// Default: 8 MiB.
     pub pack_verify_rate: i64,
-    /// How often every repository is looked at. Default: [`SweepSettings::default`].
-    pub sweep: SweepSettings,
-    /// Copies, imports and verifications at a time; more wait ten seconds and are then refused as busy.
-    /// Default: 32.
-    pub copies: usize,
-    /// Checksums and lists of references at a time, likewise. Default: 16.
-    pub checks: usize,
-    /// Git reads at a time, likewise. Default: 256.
-    pub reads: usize,
-    /// Bounds of pushes. Default: [`PushSettings::default`].
+    /// Schedule of the inventory scan. Default: [`InventoryScanSettings::default`].
+    pub sweep: InventoryScanSettings,
+    /// Maximum concurrent transfers, imports and verifications. Further requests wait ten seconds
+    /// and are then rejected as busy. Default: 32.
+    pub max_transfers: usize,
+    /// Maximum concurrent checksum and ref listing requests, queued in the same way. Default: 16.
+    pub max_checks: usize,
+    /// Maximum concurrent Git reads, queued in the same way. Default: 256.
+    pub max_reads: usize,
+    /// Push limits. Default: [`PushSettings::default`].
     pub pushes: PushSettings,
-    /// What is made of faults in pushed objects, as `fault=ignore|warn|error, …` by git's names. Default: empty, git's
-    /// own severities.
+    /// Severities of fsck messages for pushed objects, as `msg-id=ignore|warn|error, …` with git's
+    /// message IDs. Default: empty, git's own severities.
     pub fsck: String,
 }
 
-impl Options {
-    /// Options with every default.
+impl AgentOptions {
+    /// Creates options with default values.
     #[must_use]
-    pub fn new(enrolment: Enrolment, root: impl Into<PathBuf>, listen: Listen) -> Self {
+    pub fn new(credentials: Credentials, root: impl Into<PathBuf>, listen: Listen) -> Self {
         Self {
-            enrolment,
+            credentials,
             root: root.into(),
             listen,
             capacity: None,
             bytes_per_second: 0,
             pack_verify_rate: 8 << 20,
-            sweep: SweepSettings::default(),
-            copies: 32,
-            checks: 16,
-            reads: 256,
+            sweep: InventoryScanSettings::default(),
+            max_transfers: 32,
+            max_checks: 16,
+            max_reads: 256,
             pushes: PushSettings::default(),
             fsck: String::new(),
         }
     }
 }
 
-/// Why an agent does not start.
+/// An error that prevents the agent from starting.
 #[derive(Debug, thiserror::Error)]
 pub enum AgentError {
-    /// The root is another's.
-    #[error("{} is not this agent's root: {why}", root.display())]
+    /// The root directory belongs to another agent.
+    #[error("{} is not this agent's root: {reason}", root.display())]
     WrongRoot {
-        /// The root.
+        /// The root directory.
         root: PathBuf,
-        /// Whose it is.
-        why: String,
+        /// Description of the mismatch.
+        reason: String,
     },
     /// The root was written by a newer version.
-    #[error("{} is of format {found}, this version knows {known} at most", root.display())]
+    #[error("{} has format {found}, but this version supports formats up to {supported}", root.display())]
     NewerRoot {
-        /// The root.
+        /// The root directory.
         root: PathBuf,
-        /// Its format.
+        /// Format version found on disk.
         found: u32,
-        /// The newest format known here.
-        known: u32,
+        /// Newest supported format version.
+        supported: u32,
     },
-    /// Another agent works in the root.
-    #[error("another agent works in {}", root.display())]
+    /// Another agent has locked the root directory.
+    #[error("{} is in use by another agent", root.display())]
     RootInUse {
-        /// The root.
+        /// The root directory.
         root: PathBuf,
     },
-    /// Something listens at the address already.
+    /// The listen address is already in use.
     #[error("{address} is in use by another program")]
     PortInUse {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
     },
-    /// The system does not let it listen there.
+    /// Binding the listen address failed for another reason.
     #[error("cannot listen on {address}")]
     Listen {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// The system's words.
+        /// The operating system error.
         #[source]
         source: io::Error,
     },
-    /// The enrolment is not an agent's, or lacks a key.
-    #[error("the enrolment does not fit: {0}")]
-    Enrolment(String),
+    /// The credentials are for another role or lack a key.
+    #[error("invalid credentials: {0}")]
+    InvalidCredentials(String),
     /// Git is missing or too old.
-    #[error("git does not fit: {0}")]
+    #[error("git is not usable: {0}")]
     GitTooOld(String),
-    /// Git does not know a fault or a severity.
-    #[error("agent.fsck does not fit: {0}")]
+    /// Git does not recognize an fsck message ID or severity.
+    #[error("agent.fsck is invalid: {0}")]
     Fsck(String),
-    /// Something on disk or of the network failed.
-    #[error("{doing} failed")]
+    /// A disk or network operation failed.
+    #[error("{operation} failed")]
     Io {
-        /// What was being done.
-        doing: String,
-        /// Why.
+        /// The operation that failed.
+        operation: String,
+        /// The underlying error.
         #[source]
         source: io::Error,
     },
 }
 
 impl AgentError {
-    fn io(doing: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
-        let doing = doing.into();
-        move |source| Self::Io { doing, source }
+    fn io(operation: impl Into<String>) -> impl FnOnce(io::Error) -> Self {
+        let operation = operation.into();
+        move |source| Self::Io { operation, source }
     }
 }
 
-/// Runs an agent until `shutdown` is cancelled; `ready` is told where it listens once it serves.
-/// Running work is ended then, and waited for, for at most eight seconds.
+/// Runs an agent until `shutdown` is cancelled. Calls `ready` with the listen address once it
+/// serves. At shutdown, running work is cancelled and awaited for up to eight seconds.
 ///
 /// # Errors
-/// When it cannot start; nothing was changed then in a root that is not its own.
+/// Fails if the agent cannot start. A root directory that belongs to another agent is left
+/// unmodified.
 pub async fn run(
-    options: Options,
+    options: AgentOptions,
     shutdown: CancellationToken,
     ready: impl FnOnce(SocketAddr),
 ) -> Result<(), AgentError> {
-    check(&options.enrolment)?;
+    validate_credentials(&options.credentials)?;
     let (listener, address) = listen(options.listen).await?;
-    let root = std::path::absolute(&options.root).map_err(AgentError::io("naming the root"))?;
-    let layout = Layout::new(root);
-    let (taken, enrolment) = (layout.clone(), options.enrolment.clone());
-    let root = tokio::task::spawn_blocking(move || root::take(&taken, &enrolment))
+    let root = std::path::absolute(&options.root).map_err(AgentError::io("resolving the root directory"))?;
+    let layout = RootLayout::new(root);
+    let (root_layout, credentials) = (layout.clone(), options.credentials.clone());
+    let root = tokio::task::spawn_blocking(move || root::acquire(&root_layout, &credentials))
         .await
         .map_err(std::io::Error::other)
-        .map_err(AgentError::io("taking the root"))??;
+        .map_err(AgentError::io("locking the root directory"))??;
     let git = Git::find(layout.root()).map_err(|error| AgentError::GitTooOld(format!("{error:#}")))?;
-    let fsck = content::severities(&git, &layout, &options.fsck).await.map_err(|why| match why {
-        content::Unread::Words(why) => AgentError::Fsck(why),
-        content::Unread::Git(why) => AgentError::GitTooOld(why),
+    let fsck = storage::severities(&git, &layout, &options.fsck).await.map_err(|reason| match reason {
+        storage::SeverityError::Invalid(reason) => AgentError::Fsck(reason),
+        storage::SeverityError::Git(reason) => AgentError::GitTooOld(reason),
     })?;
-    clear_leftovers(&layout)?;
-    let parts = Parts::load(&layout, &options.enrolment).map_err(AgentError::io("reading parts.json"))?;
-    let mut store = Store::new(layout.clone(), git, &options.enrolment, options.capacity)
-        .map_err(AgentError::Enrolment)?;
-    store.bandwidth = Arc::new(Bandwidth::new(options.bytes_per_second));
+    clean_staging(&layout)?;
+    let parts = TrustedKeys::load(&layout, &options.credentials).map_err(AgentError::io("reading parts.json"))?;
+    let mut store = ReplicaStore::new(layout.clone(), git, &options.credentials, options.capacity)
+        .map_err(AgentError::InvalidCredentials)?;
+    store.bandwidth = Arc::new(BandwidthLimiter::new(options.bytes_per_second));
     store.fsck = fsck;
     let tasks = Shutdown::new();
-    let agent = Arc::new(Agent {
-        admission: Admission::new(store.fleet.clone(), store.fileserver.clone(), parts),
+    let agent = Arc::new(AgentState {
+        authorizer: Authorizer::new(store.fleet.clone(), store.fileserver.clone(), parts),
         store: Arc::new(store),
-        epochs: Epochs::new(layout),
-        monitor: Monitor::new(root.owner.clone()),
-        reads: Arc::new(Reads::default()),
+        epochs: EpochRegistry::new(layout),
+        monitor: StatusMonitor::new(root.owner.clone()),
+        reads: Arc::new(ActiveReads::default()),
         tasks: tasks.clone(),
-        copies: Arc::new(Semaphore::new(options.copies)),
-        checks: Arc::new(Semaphore::new(options.checks)),
-        peer_reads: Arc::new(Semaphore::new(options.reads)),
-        serving: Arc::new(Semaphore::new(options.reads)),
-        pushes: Pushes::new(options.pushes),
+        transfer_permits: Arc::new(Semaphore::new(options.max_transfers)),
+        check_permits: Arc::new(Semaphore::new(options.max_checks)),
+        peer_read_permits: Arc::new(Semaphore::new(options.max_reads)),
+        read_permits: Arc::new(Semaphore::new(options.max_reads)),
+        pushes: PushSessions::new(options.pushes),
     });
-    push::mend(&agent).await;
-    watch(&agent, root.owner.clone(), options.sweep).await;
+    push::recover_interrupted(&agent).await;
+    spawn_background_tasks(&agent, root.owner.clone(), options.sweep).await;
     if options.pack_verify_rate > 0 {
         let (store, rate) = (Arc::clone(&agent.store), options.pack_verify_rate);
-        tasks.spawn("pack-verifier", move |stop| content::pack_verifier::run(Arc::clone(&store), rate, stop));
+        tasks.spawn("pack-verifier", move |stop| storage::pack_verifier::run(Arc::clone(&store), rate, stop));
     }
-    tracing::info!(fileserver.name = agent.store.fileserver, %address, "the agent serves");
+    tracing::info!(fileserver.name = agent.store.fileserver, %address, "agent listening");
     ready(address);
     server::serve(listener, Arc::clone(&agent), shutdown).await;
-    if !tasks.finish(STOP_WITHIN).await {
-        tracing::warn!("some work had not ended when the agent stopped");
+    if !tasks.finish(SHUTDOWN_TIMEOUT).await {
+        tracing::warn!("agent stopped with work still running");
     }
-    // Held until here: the root's lock, and with it the right to work there.
+    // Keep the root directory locked until all work has stopped.
     drop(root);
     Ok(())
 }
 
-/// Starts what runs beside the requests, after one look at the disk for the first status.
-async fn watch(agent: &Arc<Agent>, owner: root::Owner, settings: SweepSettings) {
+/// Starts the background tasks, after sampling the disk once for the first status response.
+async fn spawn_background_tasks(agent: &Arc<AgentState>, owner: root::RootOwner, settings: InventoryScanSettings) {
     let (store, monitor, tasks) = (&agent.store, &agent.monitor, &agent.tasks);
-    let sweeper = Arc::new(Sweeper {
+    let sweeper = Arc::new(InventoryScanner {
         inventory: Arc::clone(&store.inventory),
         epochs: Arc::clone(&agent.epochs),
         owner,
         settings,
     });
-    monitor.look(store).await;
+    monitor.sample(store).await;
     tasks.spawn("sweep", move |stop| Arc::clone(&sweeper).run(stop));
     let (layout, space, epochs) = (store.layout.clone(), Arc::clone(&store.space), Arc::clone(&agent.epochs));
     tasks.spawn("leftovers", move |stop| {
-        leftovers::keep(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), stop)
+        staging_gc::run(layout.clone(), Arc::clone(&space), Arc::clone(&epochs), stop)
     });
     let pushes = Arc::clone(&agent.pushes);
-    tasks.spawn("pushes", move |stop| Arc::clone(&pushes).keep(stop));
-    let (watching, watched) = (Arc::clone(monitor), Arc::clone(store));
-    tasks.spawn("status", move |stop| Arc::clone(&watching).watch(Arc::clone(&watched), stop));
-    let (testing, tested) = (Arc::clone(monitor), Arc::clone(store));
-    tasks.spawn("self-test", move |stop| Arc::clone(&testing).test(Arc::clone(&tested), stop));
+    tasks.spawn("pushes", move |stop| Arc::clone(&pushes).run_expiry(stop));
+    let (status_monitor, status_store) = (Arc::clone(monitor), Arc::clone(store));
+    tasks.spawn("status", move |stop| Arc::clone(&status_monitor).run_sampling(Arc::clone(&status_store), stop));
+    let (test_monitor, test_store) = (Arc::clone(monitor), Arc::clone(store));
+    tasks.spawn("self-test", move |stop| Arc::clone(&test_monitor).run_self_tests(Arc::clone(&test_store), stop));
 }
 
-fn check(enrolment: &Enrolment) -> Result<(), AgentError> {
-    let bad = |why: &str| Err(AgentError::Enrolment(why.to_owned()));
-    if enrolment.part.role != Role::Agent {
-        return Err(AgentError::Enrolment(format!("it is a {}'s", enrolment.part.role)));
+fn validate_credentials(credentials: &Credentials) -> Result<(), AgentError> {
+    let invalid = |reason: &str| Err(AgentError::InvalidCredentials(reason.to_owned()));
+    if credentials.component.role != Role::Agent {
+        return Err(AgentError::InvalidCredentials(format!("they belong to a {}", credentials.component.role)));
     }
-    if enrolment.checksum_key.is_none() {
-        return bad("it has no checksum key");
+    if credentials.checksum_key.is_none() {
+        return invalid("the checksum key is missing");
     }
-    if enrolment.signing_key().is_none() {
-        return bad("its secret key cannot be read");
+    if credentials.signing_key().is_none() {
+        return invalid("the secret key is malformed");
     }
     Ok(())
 }
@@ -294,22 +298,22 @@ async fn listen(listen: Listen) -> Result<(TcpListener, SocketAddr), AgentError>
         Listen::Bound(listener) => listener
             .set_nonblocking(true)
             .and_then(|()| TcpListener::from_std(listener))
-            .map_err(AgentError::io("taking the listening socket")),
+            .map_err(AgentError::io("adopting the listening socket")),
     }?;
-    let address = listener.local_addr().map_err(AgentError::io("asking for the address"))?;
+    let address = listener.local_addr().map_err(AgentError::io("reading the listen address"))?;
     Ok((listener, address))
 }
 
-fn clear_leftovers(layout: &Layout) -> Result<(), AgentError> {
-    let cleared = leftovers::clear(layout, moment(crate::clock::now()))
-        .map_err(AgentError::io("clearing what dead work left in staging"))?;
+fn clean_staging(layout: &RootLayout) -> Result<(), AgentError> {
+    let cleared = staging_gc::collect_at_startup(layout, system_time(crate::clock::now()))
+        .map_err(AgentError::io("removing abandoned staging entries"))?;
     if cleared > 0 {
-        tracing::info!(cleared, "cleared what dead work left in staging");
+        tracing::info!(cleared, "removed abandoned staging entries");
     }
     Ok(())
 }
 
-/// A moment as file systems tell it.
-fn moment(millis: Millis) -> SystemTime {
+/// Converts a timestamp for comparison with file times.
+fn system_time(millis: Millis) -> SystemTime {
     SystemTime::UNIX_EPOCH + Duration::from_millis(u64::try_from(millis).unwrap_or_default())
 }

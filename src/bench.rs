@@ -1,11 +1,12 @@
-//! Measurements of the program's own costs, over fleets that are made for that ([`crate::database::sample`]).
+//! Benchmarks of trued itself, run against synthetic fleets.
 //!
-//! One implementation for people (`trued bench`) and for `cargo bench`. Each measurement returns its figures and
-//! prints nothing. It writes into samples alone, and a database that holds anything else is refused.
+//! Shared by `trued bench` and `cargo bench`. Each benchmark returns its results and prints
+//! nothing. Benchmarks write only to synthetic fleets and reject a database that contains anything
+//! else.
 
 pub mod agents;
-pub mod answers;
-pub mod apart;
+pub mod responses;
+pub mod isolated_runtime;
 pub mod attempts;
 pub mod claims;
 pub mod dispatch;
@@ -14,61 +15,61 @@ pub mod growth;
 pub mod loss;
 pub mod merge;
 pub mod meter;
-pub mod processor;
+pub mod cpu;
 pub mod push_cost;
 
-use crate::controller::{Controller, Settings};
+use crate::controller::{Controller, ControllerSettings};
 use crate::database::Database;
-use crate::fleet::Agents;
-use crate::goal::library::Library;
-use crate::goal::session::Source;
-use crate::model::chance::Chance;
-use crate::model::grant::{Enrolment, Part, Role};
-use crate::queue::{Nudge, Reminders};
-use crate::repair::{Repairs, library};
+use crate::fleet::AgentClient;
+use crate::goal::library::GoalLibrary;
+use crate::goal::session::GoalEvaluator;
+use crate::model::rng::Rng;
+use crate::model::grant::{Credentials, Component, Role};
+use crate::queue::{ReconcileTrigger, AttemptNotifier};
+use crate::repair::{RepairSet, library};
 use base64::Engine as _;
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use std::time::Duration;
 
-/// Who measures: agents in memory believe anybody.
-fn enrolment() -> Enrolment {
-    let part =
-        Part { id: "bench".into(), name: "bench".into(), role: Role::Controller, public_key: String::new() };
+/// Dummy credentials. The fake agents do not verify grants.
+fn credentials() -> Credentials {
+    let component =
+        Component { id: "bench".into(), name: "bench".into(), role: Role::Controller, public_key: String::new() };
     let secret_key = base64::engine::general_purpose::STANDARD.encode([7; 32]);
-    Enrolment { fleet: "sample".into(), part, secret_key, parts: vec![], checksum_key: None }
+    Credentials { fleet: "sample".into(), component, secret_key, components: vec![], checksum_key: None }
 }
 
-/// A controller, as a process of `trued serve` has it.
+/// Builds a controller as `trued serve` does.
 async fn controller(
     db: &Database,
     goals: &Path,
-    repairs: &Arc<Repairs>,
-    settings: Settings,
-    reminders: &Reminders,
-    nudge: &Nudge,
+    repairs: &Arc<RepairSet>,
+    settings: ControllerSettings,
+    notifier: &AttemptNotifier,
+    trigger: &ReconcileTrigger,
 ) -> anyhow::Result<Controller> {
-    let source = Source::new(db.url())?;
+    let source = GoalEvaluator::new(db.url())?;
     let subjects = repairs.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect();
     Ok(Controller {
         name: "bench".into(),
         settings,
         database: db.clone(),
         source: source.clone(),
-        goals: Library::load(goals, source, subjects).await?,
+        goals: GoalLibrary::load(goals, source, subjects).await?,
         repairs: Arc::clone(repairs).into(),
-        agents: Agents::new(&enrolment())?,
-        reminders: reminders.clone(),
-        nudge: nudge.clone(),
+        agents: AgentClient::new(&credentials())?,
+        notifier: notifier.clone(),
+        trigger: trigger.clone(),
         metrics: Arc::default(),
-        pace: Arc::new(AtomicU32::new(100)),
-        chance: Arc::new(Chance::new(1)),
+        rate: Arc::new(AtomicU32::new(100)),
+        rng: Arc::new(Rng::new(1)),
     })
 }
 
-/// The shipped repairs without their limits.
-fn lifted() -> anyhow::Result<Repairs> {
+/// The built-in repairs with their limits lifted.
+fn unlimited_repairs() -> anyhow::Result<RepairSet> {
     let mut repairs = library::shipped()?;
     for repair in repairs.by_name.values_mut() {
         let throttle = &mut Arc::make_mut(repair).throttle;
@@ -80,13 +81,13 @@ fn lifted() -> anyhow::Result<Repairs> {
     Ok(repairs)
 }
 
-/// Milliseconds with their fractions.
+/// Converts a duration to fractional milliseconds.
 #[must_use]
 pub fn ms(time: Duration) -> f64 {
     time.as_secs_f64() * 1e3
 }
 
-/// The middle one of a few times; the higher of two.
+/// Returns the median, taking the upper one for an even count.
 #[must_use]
 pub fn median(mut times: Vec<Duration>) -> Duration {
     times.sort_unstable();

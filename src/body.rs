@@ -1,4 +1,4 @@
-//! Bodies of requests: bounded in time and bytes, whoever sends them.
+//! Time and size limits for request bodies.
 
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -8,94 +8,96 @@ use std::time::Duration;
 use tokio::time::Instant;
 use tokio::time::error::Elapsed;
 
-/// A body's bytes, as they come.
+/// A streamed request body.
 pub type ByteStream = BoxStream<'static, io::Result<Bytes>>;
 
-/// What a client that is refused is heard out for.
-const DRAIN: u64 = 256 << 20;
-const DRAIN_FOR: Duration = Duration::from_secs(30);
+/// Maximum number of bytes to drain from a rejected request.
+const MAX_DRAIN_BYTES: u64 = 256 << 20;
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// What a body may take that is awaited whole, however little comes of it.
-const AT_FIRST: Duration = Duration::from_secs(20);
-/// What it may take longer for each byte that came: the slowest line that is waited for has 64 kbit/s.
-const A_BYTE: Duration = Duration::from_micros(125);
-/// A client that sends nothing of such a body for so long is gone.
-const SILENT: Duration = Duration::from_secs(10);
+/// Initial time allowed for a buffered body.
+const INITIAL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Extra time allowed per received byte. Corresponds to a minimum rate of 64 kbit/s.
+const TIME_PER_BYTE: Duration = Duration::from_micros(125);
+/// Idle timeout for a buffered body.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// When a body is due that is awaited whole, before anything is done. Silence alone is no bound there: a byte now and
-/// then would hold a place for as long as its client likes, and some hundred such clients all places.
+/// Deadline for a body that is buffered before processing. An idle timeout is not enough: a client
+/// that trickles bytes could hold a request slot indefinitely, and a few hundred could hold all of
+/// them.
 #[derive(Debug, Clone, Copy)]
-pub struct Due(Instant);
+pub struct BodyDeadline(Instant);
 
-impl Default for Due {
+impl Default for BodyDeadline {
     fn default() -> Self {
-        Self::within(AT_FIRST)
+        Self::new(INITIAL_TIMEOUT)
     }
 }
 
-impl Due {
-    /// One that has so long, and longer the more of it comes.
+impl BodyDeadline {
+    /// Creates a deadline that starts at `initial` and extends as data arrives.
     #[must_use]
-    pub fn within(at_first: Duration) -> Self {
-        Self(Instant::now() + at_first)
+    pub fn new(initial: Duration) -> Self {
+        Self(Instant::now() + initial)
     }
 
-    /// Its next block; none: that was all.
+    /// Returns the next chunk, or `None` at the end of the body.
     ///
     /// # Errors
-    /// When it does not come in time.
-    pub async fn next<S, E>(&mut self, blocks: &mut S) -> Result<Option<Result<Bytes, E>>, Elapsed>
+    /// Fails if the chunk does not arrive in time.
+    pub async fn next<S, E>(&mut self, chunks: &mut S) -> Result<Option<Result<Bytes, E>>, Elapsed>
     where
         S: Stream<Item = Result<Bytes, E>> + Unpin,
     {
-        let until = self.0.min(Instant::now() + SILENT);
-        let next = tokio::time::timeout_at(until, blocks.next()).await?;
-        if let Some(Ok(block)) = &next {
-            self.0 += A_BYTE.saturating_mul(u32::try_from(block.len()).unwrap_or(u32::MAX));
+        let until = self.0.min(Instant::now() + IDLE_TIMEOUT);
+        let next = tokio::time::timeout_at(until, chunks.next()).await?;
+        if let Some(Ok(chunk)) = &next {
+            self.0 += TIME_PER_BYTE.saturating_mul(u32::try_from(chunk.len()).unwrap_or(u32::MAX));
         }
         Ok(next)
     }
 }
 
-/// The same blocks; silence for longer than `within` ends them with an error, as any other error does.
-pub fn unless_silent<S, E>(blocks: S, within: Duration) -> ByteStream
+/// Wraps a stream so that it fails after being idle for `timeout`. The stream ends after any error.
+pub fn with_idle_timeout<S, E>(chunks: S, timeout: Duration) -> ByteStream
 where
     S: Stream<Item = Result<Bytes, E>> + Send + 'static,
     E: Into<Box<dyn std::error::Error + Send + Sync>> + 'static,
 {
-    futures::stream::unfold(Some(blocks.boxed()), move |open| async move {
-        let mut blocks = open?;
-        match tokio::time::timeout(within, blocks.next()).await {
+    futures::stream::unfold(Some(chunks.boxed()), move |open| async move {
+        let mut chunks = open?;
+        match tokio::time::timeout(timeout, chunks.next()).await {
             Ok(None) => None,
-            Ok(Some(Ok(block))) => Some((Ok(block), Some(blocks))),
+            Ok(Some(Ok(chunk))) => Some((Ok(chunk), Some(chunks))),
             Ok(Some(Err(error))) => Some((Err(io::Error::other(error)), None)),
             Err(_) => {
-                let why = format!("the client sent nothing for {} s", within.as_secs());
-                Some((Err(io::Error::new(io::ErrorKind::TimedOut, why)), None))
+                let message = format!("the client sent nothing for {} s", timeout.as_secs());
+                Some((Err(io::Error::new(io::ErrorKind::TimedOut, message)), None))
             }
         }
     })
-    // Whoever reads the rest of it may find that there is none.
+    // Fused, because a caller that drains the body may poll it after its end.
     .fuse()
     .boxed()
 }
 
-/// Reads a body to its end for nobody: a client that is not heard out may not read why. Bounded by bytes and time.
+/// Discards a body, up to a size and time limit. A client may not read the error response until it
+/// has sent its whole request.
 pub async fn drain(body: ByteStream) {
-    let _ = tokio::time::timeout(DRAIN_FOR, read_on(body, DRAIN)).await;
+    let _ = tokio::time::timeout(DRAIN_TIMEOUT, discard(body, MAX_DRAIN_BYTES)).await;
 }
 
-/// The same of a client that may send as much, `most` bytes (0: no bound), for as long as it sends: git reads no answer
-/// before it has sent all. The body has to end by itself where its client falls silent.
-pub async fn hear_out(body: ByteStream, most: u64) {
-    read_on(body, if most == 0 { u64::MAX } else { most.max(DRAIN) }).await;
+/// Discards up to `max_bytes` of a body (0 means unlimited) without a time limit, because git reads
+/// no response until it has sent everything. The body must have its own idle timeout.
+pub async fn drain_up_to(body: ByteStream, max_bytes: u64) {
+    discard(body, if max_bytes == 0 { u64::MAX } else { max_bytes.max(MAX_DRAIN_BYTES) }).await;
 }
 
-async fn read_on(mut body: ByteStream, most: u64) {
-    let mut left = most;
+async fn discard(mut body: ByteStream, max_bytes: u64) {
+    let mut remaining = max_bytes;
     while let Some(Ok(chunk)) = body.next().await {
-        left = left.saturating_sub(chunk.len() as u64);
-        if left == 0 {
+        remaining = remaining.saturating_sub(chunk.len() as u64);
+        if remaining == 0 {
             break;
         }
     }
@@ -107,38 +109,38 @@ mod tests {
     use futures::stream;
 
     #[tokio::test]
-    async fn silence_ends_a_body_with_an_error_and_nothing_follows() {
+    async fn idle_timeout_ends_body_with_error() {
         let first = stream::iter([Ok::<_, io::Error>(Bytes::from("PACK"))]);
-        let silent = first.chain(stream::pending());
-        let heard: Vec<_> = unless_silent(silent, Duration::from_millis(20)).collect().await;
-        assert_eq!(heard.len(), 2);
-        assert_eq!(heard[0].as_ref().unwrap(), "PACK");
-        assert_eq!(heard[1].as_ref().unwrap_err().kind(), io::ErrorKind::TimedOut);
+        let stalled = first.chain(stream::pending());
+        let received: Vec<_> = with_idle_timeout(stalled, Duration::from_millis(20)).collect().await;
+        assert_eq!(received.len(), 2);
+        assert_eq!(received[0].as_ref().unwrap(), "PACK");
+        assert_eq!(received[1].as_ref().unwrap_err().kind(), io::ErrorKind::TimedOut);
     }
 
     #[tokio::test]
-    async fn a_byte_now_and_then_gains_no_time_and_much_at_a_slow_pace_does() {
+    async fn deadline_extends_with_received_bytes() {
         let bytes = |size: usize| {
-            let block = Bytes::from(vec![0; size]);
-            let blocks = stream::unfold((), move |()| {
-                let block = block.clone();
+            let chunk = Bytes::from(vec![0; size]);
+            let chunks = stream::unfold((), move |()| {
+                let chunk = chunk.clone();
                 async move {
                     tokio::time::sleep(Duration::from_millis(5)).await;
-                    Some((Ok::<_, io::Error>(block), ()))
+                    Some((Ok::<_, io::Error>(chunk), ()))
                 }
             });
-            blocks.boxed()
+            chunks.boxed()
         };
-        let (mut little, mut due) = (bytes(1), Due::within(Duration::from_millis(50)));
-        while due.next(&mut little).await.is_ok() {}
-        let (mut much, mut due) = (bytes(100_000), Due::within(Duration::from_millis(50)));
+        let (mut trickle, mut deadline) = (bytes(1), BodyDeadline::new(Duration::from_millis(50)));
+        while deadline.next(&mut trickle).await.is_ok() {}
+        let (mut bulk, mut deadline) = (bytes(100_000), BodyDeadline::new(Duration::from_millis(50)));
         for _ in 0..20 {
-            assert!(due.next(&mut much).await.unwrap().is_some());
+            assert!(deadline.next(&mut bulk).await.unwrap().is_some());
         }
     }
 
     #[tokio::test]
-    async fn a_client_that_is_refused_is_heard_out_and_not_for_ever() {
+    async fn drain_is_bounded() {
         drain(stream::iter([Ok(Bytes::from("PACK")), Err(io::Error::other("gone"))]).boxed()).await;
         let piece = Bytes::from(vec![0; 1 << 20]);
         drain(stream::repeat_with(move || Ok(piece.clone())).boxed()).await;

@@ -1,17 +1,17 @@
-//! The commands; the one place where all parts of the program are joined.
+//! Command-line interface, and the only place where the components are wired together.
 //!
-//! Data goes to stdout, all else to stderr. An error is one sentence, with a hint where one
-//! helps, and its exit code says of what kind it was ([`failure::Exit`]).
+//! Data goes to stdout and everything else to stderr. An error is a single message with an optional
+//! hint. The exit code identifies the kind of error ([`failure::Exit`]).
 
-/// In place of the standard one, which panics where the line cannot be written: Ctrl-C ends `tee` too, and a log may lie on a
-/// full disk. Work goes on, and is ended in order.
+/// Replaces the standard macro, which panics if the write fails. Ctrl-C also kills `tee`, and a log
+/// may be on a full disk; neither may interrupt work or a graceful shutdown.
 macro_rules! eprintln {
     ($($words:tt)*) => {{
         let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($words)*)));
     }};
 }
 
-/// The same without the end of the line.
+/// Like `eprintln!`, without the trailing newline.
 macro_rules! eprint {
     ($($words:tt)*) => {{
         let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($words)*));
@@ -25,9 +25,9 @@ pub mod backlog;
 pub mod bench;
 pub mod client;
 pub mod confirm;
-pub mod copied;
+pub mod command_hint;
 pub mod drain;
-pub mod enrolment;
+pub mod credentials;
 pub mod failure;
 pub mod fileserver;
 pub mod goal;
@@ -38,14 +38,14 @@ pub mod limits;
 pub mod manual;
 pub mod migrate;
 pub mod output;
-pub mod part;
-pub mod program;
+pub mod component;
+pub mod daemon;
 pub mod remedy;
 pub mod repair;
 pub mod repo;
 pub mod settings;
 pub mod status;
-pub mod story;
+pub mod timeline;
 pub mod token;
 pub mod up;
 pub mod watch;
@@ -56,7 +56,7 @@ use args::{Arguments, Command};
 use failure::Exit;
 use std::process::ExitCode;
 
-/// Runs the command that the arguments name.
+/// Parses the command line and runs the command.
 #[must_use]
 pub fn main() -> ExitCode {
     let arguments = match args::examples::parse(std::env::args_os()) {
@@ -70,19 +70,19 @@ pub fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("trued: cannot start threads: {error}");
+            eprintln!("trued: cannot start the async runtime: {error}");
             return ExitCode::from(Exit::Failed as u8);
         }
     };
     let outcome = runtime.block_on(run(arguments));
-    // Blocking reads of standard input, if any, must not hold the process.
+    // A blocking read of stdin must not keep the process alive.
     runtime.shutdown_background();
     telemetry::traces::flush();
     match outcome {
         Ok(exit) => ExitCode::from(exit as u8),
         Err(error) => {
             failure::print(&error);
-            ExitCode::from(failure::exit_of(&error) as u8)
+            ExitCode::from(failure::exit_code_of(&error) as u8)
         }
     }
 }
@@ -90,12 +90,12 @@ pub fn main() -> ExitCode {
 /// Runs one command.
 ///
 /// # Errors
-/// As the command.
+/// Returns the command's error.
 pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
     let Arguments { global, command } = arguments;
-    let people = matches!(command, Command::Up(_));
-    // What runs for long, by the name that its traces go by.
-    let long = match command {
+    let human_readable = matches!(command, Command::Up(_));
+    // Service name for traces. Only long-running commands have one.
+    let service_name = match command {
         Command::Up(_) => Some("trued"),
         Command::Serve(_) => Some("trued-controller"),
         Command::Worker(_) => Some("trued-worker"),
@@ -103,45 +103,45 @@ pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
         Command::Agent(_) => Some("trued-agent"),
         _ => None,
     };
-    // A short command's own lines are enough; what runs for long tells what it does.
-    let filter = match (long.is_some(), people) {
-        // Its events are lines on stdout already.
+    // Short commands print their own output. Long-running commands also log their activity.
+    let filter = match (service_name.is_some(), human_readable) {
+        // `trued up` already prints events on stdout.
         (_, true) => "warn,sqlx=error,trued::event=off",
         (true, false) => "info,sqlx=warn",
         (false, false) => "warn,sqlx=error",
     };
     let traces =
-        long.and_then(|name| settings::traces(&global).map(|to| telemetry::traces::layer(&to, name)));
-    telemetry::init(global.log_format.into(), filter, people, traces.transpose()?)?;
+        service_name.and_then(|name| settings::trace_endpoint(&global).map(|to| telemetry::traces::layer(&to, name)));
+    telemetry::init(global.log_format.into(), filter, human_readable, traces.transpose()?)?;
     let exit = match command {
         Command::Up(up) => Box::pin(up::run(&global, up)).await,
-        Command::Serve(serve) => program::serve(&global, serve).await,
-        Command::Worker(worker) => program::worker(&global, worker).await,
-        Command::Router(router) => program::router(&global, router).await,
-        Command::Agent(agent) => program::agent(&global, agent).await,
-        Command::Migrate(ask) => migrate::run(&global, ask).await,
-        Command::Inventory(ask) => inventory::run(&global, ask).await,
-        Command::Part(ask) => part::run(&global, ask).await,
-        Command::Audit(ask) => audit::run(&global, ask).await,
-        Command::Token(ask) => token::run(&global, ask).await,
-        Command::Repo(ask) => repo::run(&global, ask).await,
-        Command::Fileserver(ask) => fileserver::run(&global, ask).await,
-        Command::Goal(ask) => goal::run(&global, ask).await,
-        Command::Repair(ask) => repair::run(&global, ask).await,
-        Command::Backlog(ask) => backlog::run(&global, ask).await,
-        Command::Attempts(ask) => attempts::run(&global, ask).await,
-        Command::Limits(ask) => limits::run(&global, ask).await,
-        Command::Why(ask) => why::run(&global, &ask).await,
-        Command::Status(ask) => status::run(&global, &ask).await,
-        Command::Health(ask) => health::run(&global, ask).await,
-        Command::Config(ask) => settings::run(&global, &ask).await,
+        Command::Serve(serve) => daemon::serve(&global, serve).await,
+        Command::Worker(worker) => daemon::worker(&global, worker).await,
+        Command::Router(router) => daemon::router(&global, router).await,
+        Command::Agent(agent) => daemon::agent(&global, agent).await,
+        Command::Migrate(options) => migrate::run(&global, options).await,
+        Command::Inventory(options) => inventory::run(&global, options).await,
+        Command::Component(options) => component::run(&global, options).await,
+        Command::Audit(options) => audit::run(&global, options).await,
+        Command::Token(options) => token::run(&global, options).await,
+        Command::Repo(options) => repo::run(&global, options).await,
+        Command::Fileserver(options) => fileserver::run(&global, options).await,
+        Command::Goal(options) => goal::run(&global, options).await,
+        Command::Repair(options) => repair::run(&global, options).await,
+        Command::Backlog(options) => backlog::run(&global, options).await,
+        Command::Attempts(options) => attempts::run(&global, options).await,
+        Command::Limits(options) => limits::run(&global, options).await,
+        Command::Why(options) => why::run(&global, &options).await,
+        Command::Status(options) => status::run(&global, &options).await,
+        Command::Health(options) => health::run(&global, options).await,
+        Command::Config(options) => settings::run(&global, &options).await,
         Command::Completions { shell } => Ok(manual::completions(shell)),
         Command::Man { command, directory } => manual::run(&command, directory.as_deref()),
-        Command::Bench(ask) => Box::pin(bench::run(&global, ask)).await,
+        Command::Bench(options) => Box::pin(bench::run(&global, options)).await,
     }?;
-    // What runs for long has told there how it is, and did its work all the same.
-    if long.is_none() {
-        output::taken()?;
+    // Long-running commands print only status to stdout, so a failed write does not fail them.
+    if service_name.is_none() {
+        output::check_written()?;
     }
     Ok(exit)
 }

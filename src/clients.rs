@@ -1,8 +1,9 @@
-//! Clients' connections, for whoever serves HTTP: bounded in number, in the size of a head and the time that it may
-//! take; each has an owner. Handlers find out where a client is from `ConnectInfo<SocketAddr>`.
+//! HTTP listener shared by all servers. It limits the number of connections and the size and read
+//! time of request headers, and tracks every connection task. Handlers get the client address from
+//! `ConnectInfo<SocketAddr>`.
 
-use crate::shutdown::{Shutdown, kept, reached};
-use crate::tls::Certificate;
+use crate::shutdown::{Shutdown, supervise, failpoint};
+use crate::tls::ServerCertificate;
 use axum::Router;
 use axum::extract::ConnectInfo;
 use axum::http::Request;
@@ -20,26 +21,27 @@ use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tower::Service as _;
 
-/// A request's head.
-const LARGEST_HEAD: usize = 32 * 1024;
-const HEAD_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum size of a request's headers in bytes.
+const MAX_HEADER_BYTES: usize = 32 * 1024;
+const HEADER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Socket send buffer in bytes. Limits the kernel memory that a slow client holds.
 const SEND_BUFFER: usize = 256 * 1024;
 
-/// What clients may take.
+/// Connection limits of a listener.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
-    /// Connections at a time.
+pub struct ListenerLimits {
+    /// Maximum number of concurrent connections.
     pub connections: usize,
-    /// One that takes nothing of its answer for so long is over.
-    pub gone_after: Duration,
+    /// A connection is closed if the client reads nothing of its response for this long.
+    pub send_timeout: Duration,
 }
 
-/// Takes connections until it is stopped; requests that run then may end. With a certificate, clients speak TLS.
+/// Accepts connections until shutdown, then lets running requests finish. Uses TLS if a certificate
+/// is given.
 pub async fn serve(
     listener: TcpListener,
-    certificate: Option<Arc<Certificate>>,
-    bounds: Bounds,
+    certificate: Option<Arc<ServerCertificate>>,
+    limits: ListenerLimits,
     routes: Router,
     tasks: Shutdown,
 ) {
@@ -47,7 +49,7 @@ pub async fn serve(
         let certificate = Arc::clone(certificate);
         tasks.spawn("certificate", move |stop| Arc::clone(&certificate).watch(stop));
     }
-    let (listener, connections) = (Arc::new(listener), Arc::new(Semaphore::new(bounds.connections)));
+    let (listener, connections) = (Arc::new(listener), Arc::new(Semaphore::new(limits.connections)));
     let stop = tasks.token();
     let accept = move |stop: CancellationToken| {
         let (listener, connections) = (Arc::clone(&listener), Arc::clone(&connections));
@@ -59,54 +61,54 @@ pub async fn serve(
                     accepted = listener.accept() => accepted,
                     () = stop.cancelled() => return,
                 };
-                reached("client.accepted");
+                failpoint("client.accepted");
                 match accepted {
-                    Ok((stream, from)) => {
-                        let (certificate, routes, own) = (certificate.clone(), routes.clone(), tasks.clone());
+                    Ok((stream, peer)) => {
+                        let (certificate, routes, connection_tasks) = (certificate.clone(), routes.clone(), tasks.clone());
                         tasks.spawn_once(async move {
-                            connection((stream, from), certificate, bounds.gone_after, routes, own).await;
+                            handle_connection((stream, peer), certificate, limits.send_timeout, routes, connection_tasks).await;
                             drop(permit);
                         });
                     }
                     Err(error) => {
-                        // Out of descriptors, mostly: the next accept would fail as well.
-                        tracing::warn!(%error, "cannot take a connection");
+                        // Usually out of file descriptors, so an immediate retry would fail too.
+                        tracing::warn!(%error, "cannot accept a connection");
                         tokio::time::sleep(Duration::from_millis(100)).await;
                     }
                 }
             }
         }
     };
-    kept("connections", stop, accept).await;
+    supervise("connections", stop, accept).await;
 }
 
-async fn connection(
-    (mut stream, from): (TcpStream, SocketAddr),
-    certificate: Option<Arc<Certificate>>,
-    gone_after: Duration,
+async fn handle_connection(
+    (mut stream, peer): (TcpStream, SocketAddr),
+    certificate: Option<Arc<ServerCertificate>>,
+    send_timeout: Duration,
     routes: Router,
     tasks: Shutdown,
 ) {
     let _ = stream.set_nodelay(true);
     let _ = sockopt::set_socket_send_buffer_size(&stream, SEND_BUFFER);
-    // A client that takes nothing of its answer holds a place among the requests that run.
-    let _ = sockopt::set_tcp_user_timeout(&stream, u32::try_from(gone_after.as_millis()).unwrap_or(u32::MAX));
+    // A client that does not read its response would otherwise hold a request slot.
+    let _ = sockopt::set_tcp_user_timeout(&stream, u32::try_from(send_timeout.as_millis()).unwrap_or(u32::MAX));
     if let Some(certificate) = certificate {
         match certificate.accept(stream).await {
             Ok(mut stream) => {
-                let result = requests(&mut stream, from, routes, tasks).await;
+                let result = serve_requests(&mut stream, peer, routes, tasks).await;
                 prepare_close(stream.get_ref().0, result);
             }
-            Err(error) => tracing::debug!(%error, "a client did not come to speak TLS"),
+            Err(error) => tracing::debug!(%error, "TLS handshake failed"),
         }
     } else {
-        let result = requests(&mut stream, from, routes, tasks).await;
+        let result = serve_requests(&mut stream, peer, routes, tasks).await;
         prepare_close(&stream, result);
     }
 }
 
-/// Makes closing the socket reset the connection if a response body failed. An HTTP/1.0 client or proxy would take an
-/// orderly close for the end of a complete response.
+/// Makes closing the socket reset the connection if a response body failed. An HTTP/1.0 client or
+/// proxy would take an orderly close for the end of a complete response.
 fn prepare_close(stream: &TcpStream, result: hyper::Result<()>) {
     let Err(error) = result else { return };
     tracing::debug!(%error, "client connection failed");
@@ -115,22 +117,23 @@ fn prepare_close(stream: &TcpStream, result: hyper::Result<()>) {
     }
 }
 
-async fn requests<S>(stream: &mut S, from: SocketAddr, routes: Router, tasks: Shutdown) -> hyper::Result<()>
+async fn serve_requests<S>(stream: &mut S, peer: SocketAddr, routes: Router, tasks: Shutdown) -> hyper::Result<()>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send,
 {
-    // HTTP/1.1 alone: a client of HTTP/2 could take no byte of its answer for ever, and its connection would look alive.
+    // HTTP/1.1 only: an HTTP/2 client could stall its response forever while its connection looks
+    // alive.
     let mut builder = Builder::new();
-    builder.timer(TokioTimer::new()).header_read_timeout(HEAD_WITHIN).max_buf_size(LARGEST_HEAD);
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
     let service = service_fn(move |mut request: Request<Incoming>| {
-        request.extensions_mut().insert(ConnectInfo(from));
+        request.extensions_mut().insert(ConnectInfo(peer));
         routes.clone().call(request)
     });
     let served = builder.serve_connection(TokioIo::new(stream), service);
     let mut served = std::pin::pin!(served);
     let stop = tasks.token();
     tokio::select! {
-        ended = served.as_mut() => ended,
+        result = served.as_mut() => result,
         () = stop.cancelled() => {
             served.as_mut().graceful_shutdown();
             served.await

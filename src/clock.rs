@@ -1,37 +1,38 @@
-//! The one place where the machine's clocks are read. Decisions get moments as arguments.
+//! The only place that reads the system clock. Decision logic takes timestamps as arguments.
 
 use crate::model::Millis;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
-/// Now, in milliseconds since 1970 UTC, by this machine's clock. Leases do not use it:
-/// they go by the database's clock.
+/// Returns the local system time in milliseconds since the Unix epoch. Leases use the database's
+/// clock instead.
 #[must_use]
-#[allow(clippy::disallowed_methods, reason = "the room that this call belongs to")]
+#[allow(clippy::disallowed_methods, reason = "this module is the designated place to read the system clock")]
 pub fn now() -> Millis {
     let since = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
     Millis::try_from(since.as_millis()).unwrap_or(Millis::MAX)
 }
 
-/// A clock that goes on steadily from what it was told: this machine's may be set back meanwhile. Clones are one clock.
+/// A clock that advances monotonically from its last synchronization, even if the system clock is
+/// set back. Clones share state.
 #[derive(Debug, Clone, Default)]
-pub struct Told(Arc<Mutex<Option<(Instant, Millis)>>>);
+pub struct SyncedClock(Arc<Mutex<Option<(Instant, Millis)>>>);
 
-impl Told {
-    /// It is this moment now.
-    pub fn tell(&self, moment: Millis) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), moment));
+impl SyncedClock {
+    /// Synchronizes the clock to `timestamp`.
+    pub fn sync(&self, timestamp: Millis) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some((Instant::now(), timestamp));
     }
 
-    /// Now: what it was told and the time since, or what this machine's clock says, whichever is later. A machine that
-    /// slept has missed that time.
+    /// Returns the later of the synchronized time and the system time. The monotonic clock does not
+    /// advance while the machine is suspended.
     #[must_use]
     pub fn now(&self) -> Millis {
-        let told = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let here = now();
-        told.map_or(here, |(at, moment)| {
+        let synced = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let system_now = now();
+        synced.map_or(system_now, |(at, timestamp)| {
             let since = Millis::try_from(at.elapsed().as_millis()).unwrap_or(Millis::MAX);
-            moment.saturating_add(since).max(here)
+            timestamp.saturating_add(since).max(system_now)
         })
     }
 }
@@ -43,12 +44,12 @@ mod tests {
     const HOUR: Millis = 3_600_000;
 
     #[test]
-    fn a_clock_that_was_told_the_time_is_never_behind_it_nor_behind_this_machines() {
-        let (told, before) = (Told::default(), now());
-        assert!(told.now() >= before, "it was told nothing yet");
-        told.clone().tell(before + HOUR);
-        assert!((before + HOUR..before + 2 * HOUR).contains(&told.now()));
-        told.tell(before - HOUR);
-        assert!((before..before + HOUR).contains(&told.now()));
+    fn synced_clock_never_lags_sync_point_or_system_time() {
+        let (synced, before) = (SyncedClock::default(), now());
+        assert!(synced.now() >= before, "an unsynchronized clock should use the system time");
+        synced.clone().sync(before + HOUR);
+        assert!((before + HOUR..before + 2 * HOUR).contains(&synced.now()));
+        synced.sync(before - HOUR);
+        assert!((before..before + HOUR).contains(&synced.now()));
     }
 }

@@ -1,8 +1,8 @@
-//! Configuration: file, environment, flags, in that order, each over the one before.
+//! Configuration from files, the environment and flags, in increasing order of precedence.
 //!
-//! Every key stands once in [`keys::KEYS`] with its kind, default and reason; `config/trued.toml`
-//! is the same list for people, and a test holds the two together. An unknown key is an error
-//! that names the file, the line and the nearest key. Reading opens nothing but the files.
+//! Each key is defined once in [`keys::LIMIT_KEYS`] with its type, default and description.
+//! `config/trued.toml` documents the same list, and a test keeps the two in sync. An unknown key is
+//! an error that gives the file, the line and the closest key. Loading reads only files.
 
 pub mod keys;
 pub mod layers;
@@ -10,7 +10,7 @@ pub mod sections;
 pub mod value;
 pub mod variables;
 
-pub use layers::{ConfigError, GoalSetting, Layers, Origin, WebhookSetting};
+pub use layers::{ConfigError, ConfiguredGoalOverride, ConfigLayers, ConfigOrigin, WebhookConfig};
 pub use sections::{
     AgentConfig, Config, DispatchConfig, FleetConfig, GoalsConfig, HttpConfig, ObserveConfig, PushConfig,
     QueueConfig, RouterConfig, WorkerConfig,

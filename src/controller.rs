@@ -1,22 +1,22 @@
-//! The evaluate, dispatch and observe loops: each readable on one page.
+//! The controller: the evaluation, dispatch and heartbeat loops.
 //!
-//! Each loop goes at its own pace and reads its facts afresh from SQL; none is triggered by
-//! another's facts (a nudge says "look again", never "X changed"). Several controllers may
-//! run at once: what only one of them may do is a lease in SQL. A controller decides by pure
-//! functions (`finding::admit`, `brakes`, `detector`, `verdict`, `goal::schedule`) and keeps nothing
-//! that a restart would lose, but for what it has heard of agents since it started.
+//! Each loop runs at its own rate and reads its input from the database. Loops pass no data to each
+//! other; a trigger only requests another run. Several controllers may run at once, and leases in
+//! the database guard exclusive work. Decisions are made by pure functions (admission, circuit
+//! breakers, failure detection, fileserver verdicts and goal schedules). A restart loses only the
+//! heartbeat results collected since startup.
 
 use crate::clock;
 use crate::database::Database;
-use crate::fleet::Agents;
-use crate::goal::library::Library;
+use crate::fleet::AgentClient;
+use crate::goal::library::GoalLibrary;
 use crate::goal::schedule;
-use crate::goal::session::Source;
-use crate::goal::setting::Setting;
+use crate::goal::session::GoalEvaluator;
+use crate::goal::overrides::GoalOverride;
 use crate::model::Millis;
-use crate::model::chance::Chance;
-use crate::queue::{Nudge, Reminders};
-use crate::repair::Current;
+use crate::model::rng::Rng;
+use crate::queue::{ReconcileTrigger, AttemptNotifier};
+use crate::repair::RepairRegistry;
 use crate::shutdown::Shutdown;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -25,10 +25,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-mod audit;
-mod behind;
-pub mod brakes;
-mod braking;
+mod background_scan;
+mod early_evaluation;
+pub mod circuit_breakers;
+mod breaker_monitor;
 pub mod detector;
 mod dispatch;
 mod drains;
@@ -37,258 +37,264 @@ mod evaluate;
 mod evaluation;
 mod flood;
 mod goals;
-mod heads;
+mod candidates;
 mod inventory;
-pub mod known;
-mod leaving;
+pub mod goal_sync;
+mod outflow;
 mod metrics;
-mod observe;
+mod heartbeat;
 mod paused;
-mod press;
-pub mod pressure;
+mod backpressure_monitor;
+pub mod backpressure;
 mod prune;
 mod recent_sources;
 pub mod removal_markers;
-mod right;
-mod room;
+mod lease;
+mod batch_size;
 mod starts;
-mod suspects;
-mod undoing;
+mod candidate_set;
+mod oscillation;
 pub mod verdict;
-mod voices;
+mod peer_reports;
 
 #[cfg(test)]
 pub(crate) mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use detector::Pace;
-pub use metrics::Metrics;
+pub use detector::HeartbeatConfig;
+pub use metrics::ControllerMetrics;
 
-/// How the loops go. Every value is configurable; the defaults are what is shipped.
+/// Configuration of the controller's loops.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    /// Schedule of goals whose files name none. Default every two minutes.
+pub struct ControllerSettings {
+    /// Schedule for goals whose file specifies none. Default: every two minutes.
     pub schedule: Option<cron::Schedule>,
-    /// How often goal files are looked at; an edit is noticed within it. Default 10 s, at most 30 s.
-    pub reload: Duration,
-    /// Goals evaluated at once by this controller: each takes a connection. Default 8.
-    pub parallel: usize,
-    /// Time between two dispatch rounds. Default 1 s.
-    pub dispatch: Duration,
-    /// Attempts that may be queued or running in the whole fleet. Default 2,000.
-    pub in_flight: u32,
-    /// Largest share of a disk that new copies may fill, in hundredths. Default 90.
-    pub fill_limit: i64,
-    /// Time offline after which a fileserver's replicas no longer count. Default 30 min.
-    pub grace: Duration,
-    /// So long a rack that is silent as a whole is waited for before its replicas are copied elsewhere. Default 60 min.
-    pub rack_grace: Duration,
-    /// What is set over goals' files in this environment; what SQL says goes over it.
-    pub configured: Vec<Setting>,
-    /// How often agents are asked.
-    pub pace: Pace,
-    /// Ids that the audit adds to the suspects at a time; 0: there is no audit. Default 100,000.
-    pub audit_slice: i64,
-    /// How long a slice of the audit stands; no shorter than the longest period of goals over suspects. Default 2 min.
-    pub audit_period: Duration,
-    /// How long what has ended is kept.
+    /// Interval at which goal files are checked for changes. Default 10 s, at most 30 s.
+    pub reload_interval: Duration,
+    /// Maximum concurrent goal evaluations on this controller. Each uses one connection. Default 8.
+    pub max_concurrent_evaluations: usize,
+    /// Interval between dispatch rounds. Default 1 s.
+    pub dispatch_interval: Duration,
+    /// Maximum queued or running attempts in the fleet. Default 2,000.
+    pub max_in_flight: u32,
+    /// Maximum disk utilization that new replicas may cause, in percent. Default 90.
+    pub max_utilization: i64,
+    /// Time offline after which a fileserver's replicas stop counting towards replication. Default
+    /// 30 min.
+    pub grace_period: Duration,
+    /// Time to wait for a rack that is completely down before re-replicating its replicas. Default
+    /// 60 min.
+    pub rack_grace_period: Duration,
+    /// Goal overrides from the configuration. Overrides in the database take precedence.
+    pub overrides: Vec<GoalOverride>,
+    /// Heartbeat intervals and timeout.
+    pub heartbeat: HeartbeatConfig,
+    /// Repository IDs that the background scan adds to the candidates per batch. 0 disables the
+    /// scan. Default 100,000.
+    pub scan_batch_size: i64,
+    /// Time for which a background scan batch stays current. Must be at least the longest period of
+    /// any goal that is scoped to the candidates. Default 2 min.
+    pub scan_period: Duration,
+    /// Retention periods for history.
     pub retention: Retention,
-    /// From where on the database is slow.
-    pub pressure: pressure::Bounds,
+    /// Thresholds above which the database is considered slow.
+    pub backpressure: backpressure::BackpressureThresholds,
 }
 
-/// How long what has ended is kept.
+/// Retention periods for history.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Retention {
     /// Closed findings. Default 90 days.
     pub findings: Duration,
-    /// Ended attempts. Default 90 days.
+    /// Finished attempts. Default 90 days.
     pub attempts: Duration,
-    /// Successes of attempts that only looked or tidied, and the findings that closed with them. Default 3 days.
+    /// Successful read-only or maintenance attempts, and the findings that they closed. Default 3
+    /// days.
     pub routine: Duration,
     /// Evaluations. Default 30 days.
     pub evaluations: Duration,
     /// Closed pushes. Default 7 days.
     pub pushes: Duration,
-    /// Who changed what. Default 400 days.
-    pub audit: Duration,
-    /// Time between two rounds of pruning. Default 5 min.
-    pub period: Duration,
+    /// Audit log entries. Default 400 days.
+    pub audit_log: Duration,
+    /// Interval between pruning rounds. Default 5 min.
+    pub prune_interval: Duration,
 }
 
 impl Default for Retention {
     fn default() -> Self {
         const DAY: Duration = Duration::from_hours(24);
         let (findings, attempts, routine, evaluations) = (90 * DAY, 90 * DAY, 3 * DAY, 30 * DAY);
-        let (pushes, audit) = (7 * DAY, 400 * DAY);
-        Self { findings, attempts, routine, evaluations, pushes, audit, period: Duration::from_mins(5) }
+        let (pushes, audit_log) = (7 * DAY, 400 * DAY);
+        Self { findings, attempts, routine, evaluations, pushes, audit_log, prune_interval: Duration::from_mins(5) }
     }
 }
 
-impl Default for Settings {
+impl Default for ControllerSettings {
     fn default() -> Self {
         Self {
             schedule: schedule::default(),
-            reload: Duration::from_secs(10),
-            parallel: 8,
-            dispatch: Duration::from_secs(1),
-            in_flight: 2_000,
-            fill_limit: 90,
-            grace: Duration::from_mins(30),
-            rack_grace: Duration::from_hours(1),
-            configured: Vec::new(),
-            pace: Pace::default(),
-            audit_slice: 100_000,
-            audit_period: Duration::from_mins(2),
+            reload_interval: Duration::from_secs(10),
+            max_concurrent_evaluations: 8,
+            dispatch_interval: Duration::from_secs(1),
+            max_in_flight: 2_000,
+            max_utilization: 90,
+            grace_period: Duration::from_mins(30),
+            rack_grace_period: Duration::from_hours(1),
+            overrides: Vec::new(),
+            heartbeat: HeartbeatConfig::default(),
+            scan_batch_size: 100_000,
+            scan_period: Duration::from_mins(2),
             retention: Retention::default(),
-            pressure: pressure::Bounds::default(),
+            backpressure: backpressure::BackpressureThresholds::default(),
         }
     }
 }
 
-/// One controller.
+/// A controller and its dependencies.
 pub struct Controller {
-    /// The part's name; leases are held under it and a number that is new at every start.
+    /// Component name. Leases are held under this name plus a random suffix chosen at startup.
     pub name: String,
-    /// How its loops go.
-    pub settings: Settings,
-    /// Where everything is remembered.
+    /// Loop configuration.
+    pub settings: ControllerSettings,
+    /// The database that stores all state.
     pub database: Database,
-    /// Where goals are asked.
-    pub source: Source,
-    /// The directory of goals.
-    pub goals: Library,
-    /// All repairs.
-    pub repairs: Current,
-    /// Whom it asks.
-    pub agents: Agents,
-    /// Wakes workers of this process.
-    pub reminders: Reminders,
-    /// Wakes this controller.
-    pub nudge: Nudge,
-    /// What it counts.
-    pub metrics: Arc<Metrics>,
-    /// At what share of its pace it goes, in hundredths: it writes, whoever shows it reads.
-    pub pace: Arc<AtomicU32>,
-    /// Jitter, seeds, and the number in its name.
-    pub chance: Arc<Chance>,
+    /// Runs goal queries.
+    pub source: GoalEvaluator,
+    /// Goals loaded from the goal directory.
+    pub goals: GoalLibrary,
+    /// Current repair definitions.
+    pub repairs: RepairRegistry,
+    /// Client for agent RPCs.
+    pub agents: AgentClient,
+    /// Notifies workers of new attempts.
+    pub notifier: AttemptNotifier,
+    /// Triggers an early evaluation or dispatch round.
+    pub trigger: ReconcileTrigger,
+    /// Counters and gauges.
+    pub metrics: Arc<ControllerMetrics>,
+    /// Current rate under backpressure, in percent. Written by the controller and read for
+    /// reporting.
+    pub rate: Arc<AtomicU32>,
+    /// Randomness for jitter, seeds and the lease holder suffix.
+    pub rng: Arc<Rng>,
 }
 
-/// Begins a loop that keeps nothing but what it finds again.
-type Loop = fn(Arc<Shared>, CancellationToken) -> BoxFuture<'static, ()>;
+/// Starts a loop that holds no state that it cannot rebuild.
+type LoopFn = fn(Arc<ControllerContext>, CancellationToken) -> BoxFuture<'static, ()>;
 
-/// What the loops share.
-struct Shared {
+/// State shared by all loops.
+struct ControllerContext {
     holder: String,
-    settings: Settings,
+    settings: ControllerSettings,
     database: Database,
-    source: Source,
-    repairs: Current,
-    agents: Agents,
-    reminders: Reminders,
-    nudge: Nudge,
-    metrics: Arc<Metrics>,
-    pace: Arc<AtomicU32>,
-    chance: Arc<Chance>,
-    /// What was heard of agents since the start: the brakes decide from it.
-    sight: Mutex<Option<brakes::Sight>>,
-    /// What the database's clock is ahead of this machine's.
-    ahead: AtomicI64,
-    /// Rung when the audit begins anew with the first ids.
-    pass_begun: tokio::sync::Notify,
+    source: GoalEvaluator,
+    repairs: RepairRegistry,
+    agents: AgentClient,
+    notifier: AttemptNotifier,
+    trigger: ReconcileTrigger,
+    metrics: Arc<ControllerMetrics>,
+    rate: Arc<AtomicU32>,
+    rng: Arc<Rng>,
+    /// Heartbeat results since startup, used as input to the circuit breakers.
+    reachability: Mutex<Option<circuit_breakers::Reachability>>,
+    /// Database clock minus local clock, in milliseconds.
+    clock_offset: AtomicI64,
+    /// Notified when the background scan restarts from the first ID.
+    scan_pass_started: tokio::sync::Notify,
 }
 
 impl Controller {
-    /// Runs the three loops until `stop` is cancelled; what runs then is given up, and leases
-    /// are given back. Nothing is lost: all that matters is in SQL.
+    /// Runs all loops until `stop` is cancelled, then abandons work in progress and releases
+    /// leases. All durable state is in the database.
     pub async fn run(self, stop: CancellationToken) {
-        let (shared, library) = self.shared();
+        let (shared, library) = self.context();
         tracing::info!(controller = shared.holder, "controller started");
-        // Tasks of their own, so that one loop that computes does not hold up the others.
-        let tasks = Shutdown::under(&stop);
-        // What is known of the files outlasts a panic: goals go on as they ran.
-        let board = Arc::new(tokio::sync::Mutex::new(goals::Board::new(Arc::clone(&shared), library)));
-        let own = Arc::clone(&shared);
-        tasks.spawn("evaluate", move |stop| evaluate::run(Arc::clone(&own), Arc::clone(&board), stop));
-        let keep = |name: &'static str, begin: Loop| {
+        // Separate tasks keep a CPU-bound loop from blocking the others.
+        let tasks = Shutdown::child_of(&stop);
+        // The registry outlives a panic in the loop, so the active goal versions are preserved.
+        let registry = Arc::new(tokio::sync::Mutex::new(goals::GoalRegistry::new(Arc::clone(&shared), library)));
+        let context = Arc::clone(&shared);
+        tasks.spawn("evaluate", move |stop| evaluate::run(Arc::clone(&context), Arc::clone(&registry), stop));
+        let spawn_loop = |name: &'static str, start: LoopFn| {
             let shared = Arc::clone(&shared);
-            tasks.spawn(name, move |stop| begin(Arc::clone(&shared), stop));
+            tasks.spawn(name, move |stop| start(Arc::clone(&shared), stop));
         };
-        keep("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
-        keep("observe", |shared, stop| observe::run(shared, stop).boxed());
-        keep("press", |shared, stop| press::run(shared, stop).boxed());
-        keep("prune", |shared, stop| prune::run(shared, stop).boxed());
-        keep("audit", |shared, stop| audit::run(shared, stop).boxed());
-        keep("drains", |shared, stop| drains::run(shared, stop).boxed());
-        keep("removal-markers", |shared, stop| removal_markers::run(shared, stop).boxed());
-        keep("behind", |shared, stop| behind::run(shared, stop).boxed());
+        spawn_loop("dispatch", |shared, stop| dispatch::run(shared, stop).boxed());
+        spawn_loop("observe", |shared, stop| heartbeat::run(shared, stop).boxed());
+        spawn_loop("press", |shared, stop| backpressure_monitor::run(shared, stop).boxed());
+        spawn_loop("prune", |shared, stop| prune::run(shared, stop).boxed());
+        spawn_loop("audit", |shared, stop| background_scan::run(shared, stop).boxed());
+        spawn_loop("drains", |shared, stop| drains::run(shared, stop).boxed());
+        spawn_loop("removal-markers", |shared, stop| removal_markers::run(shared, stop).boxed());
+        spawn_loop("behind", |shared, stop| early_evaluation::run(shared, stop).boxed());
         stop.cancelled().await;
         if !tasks.finish(Duration::from_secs(5)).await {
-            tracing::warn!("a loop of the controller did not end in time and is left");
+            tracing::warn!("a controller loop did not stop in time; abandoning it");
         }
     }
 }
 
 impl Controller {
-    /// Dispatches so many rounds, one after the other, and says how long each took: for measuring. After each comes
-    /// `between`, whose time does not count.
+    /// Runs `rounds` dispatch rounds in sequence and returns the duration of each, for benchmarks.
+    /// `between` runs after each round and is not timed.
     ///
     /// # Errors
-    /// When the engine fails.
-    pub async fn measure(
+    /// Fails on a database error.
+    pub async fn measure_dispatch(
         self,
         rounds: usize,
         mut between: impl AsyncFnMut(),
     ) -> crate::database::Result<Vec<Duration>> {
-        let shared = self.shared().0;
-        // Nobody is silent to whom nobody listens.
-        shared.see(|_| ());
-        let mut kept = dispatch::Kept::default();
-        let mut took = Vec::with_capacity(rounds);
+        let shared = self.context().0;
+        // No heartbeats run here. An empty record keeps the startup circuit breaker from tripping.
+        shared.update_reachability(|_| ());
+        let mut state = dispatch::DispatchState::default();
+        let mut durations = Vec::with_capacity(rounds);
         for _ in 0..rounds {
-            let began = tokio::time::Instant::now();
-            dispatch::round(&shared, &mut kept).await?;
-            took.push(began.elapsed());
+            let start = tokio::time::Instant::now();
+            dispatch::round(&shared, &mut state).await?;
+            durations.push(start.elapsed());
             between().await;
         }
-        Ok(took)
+        Ok(durations)
     }
 
-    fn shared(self) -> (Arc<Shared>, Library) {
-        let shared = Shared {
-            holder: format!("{}-{:016x}", self.name, self.chance.next()),
+    fn context(self) -> (Arc<ControllerContext>, GoalLibrary) {
+        let context = ControllerContext {
+            holder: format!("{}-{:016x}", self.name, self.rng.next()),
             settings: self.settings,
             database: self.database,
-            source: self.source.reusing(),
+            source: self.source.with_session_reuse(),
             repairs: self.repairs,
             agents: self.agents,
-            reminders: self.reminders,
-            nudge: self.nudge,
+            notifier: self.notifier,
+            trigger: self.trigger,
             metrics: self.metrics,
-            pace: self.pace,
-            chance: self.chance,
-            sight: Mutex::new(None),
-            ahead: AtomicI64::new(0),
-            pass_begun: tokio::sync::Notify::new(),
+            rate: self.rate,
+            rng: self.rng,
+            reachability: Mutex::new(None),
+            clock_offset: AtomicI64::new(0),
+            scan_pass_started: tokio::sync::Notify::new(),
         };
-        (Arc::new(shared), self.goals)
+        (Arc::new(context), self.goals)
     }
 }
 
-impl Shared {
-    /// What was heard so far, if anybody has looked yet.
-    fn sight(&self) -> Option<brakes::Sight> {
-        self.sight.lock().unwrap_or_else(PoisonError::into_inner).clone()
+impl ControllerContext {
+    /// Returns the heartbeat results so far, or `None` before the first refresh.
+    fn reachability(&self) -> Option<circuit_breakers::Reachability> {
+        self.reachability.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    /// Now, by the database's clock: this machine's may be off, and may jump.
+    /// Estimates the current database time. The local clock may be skewed or may jump.
     fn now(&self) -> Millis {
-        clock::now() + self.ahead.load(Ordering::Relaxed)
+        clock::now() + self.clock_offset.load(Ordering::Relaxed)
     }
 
-    /// The same, the database asked; while it is away, what it is thought to be.
-    async fn ask_now(&self) -> Millis {
+    /// Queries the database time. Falls back to the estimate if the query fails.
+    async fn query_now(&self) -> Millis {
         match self.database.now().await {
             Ok(now) => {
                 self.set_clock(now);
@@ -298,29 +304,29 @@ impl Shared {
         }
     }
 
-    /// The database's clock says this.
+    /// Updates the clock offset from a database timestamp.
     fn set_clock(&self, now: Millis) {
-        self.ahead.store(now - clock::now(), Ordering::Relaxed);
+        self.clock_offset.store(now - clock::now(), Ordering::Relaxed);
     }
 
-    /// A moment of the database's clock, as this machine's says it.
-    fn here(&self, moment: Millis) -> Millis {
-        moment - self.ahead.load(Ordering::Relaxed)
+    /// Converts a database timestamp to the local clock.
+    fn to_local_time(&self, timestamp: Millis) -> Millis {
+        timestamp - self.clock_offset.load(Ordering::Relaxed)
     }
 
-    /// At what share of its pace it goes now, in hundredths.
-    fn pace(&self) -> u32 {
-        self.pace.load(Ordering::Relaxed)
+    /// Current rate under backpressure, in percent.
+    fn rate(&self) -> u32 {
+        self.rate.load(Ordering::Relaxed)
     }
 
-    /// Notes what was heard.
-    fn see(&self, note: impl FnOnce(&mut brakes::Sight)) {
-        let mut sight = self.sight.lock().unwrap_or_else(PoisonError::into_inner);
-        note(sight.get_or_insert_with(|| brakes::Sight { started: clock::now(), ..Default::default() }));
+    /// Updates the heartbeat results.
+    fn update_reachability(&self, update: impl FnOnce(&mut circuit_breakers::Reachability)) {
+        let mut reachability = self.reachability.lock().unwrap_or_else(PoisonError::into_inner);
+        update(reachability.get_or_insert_with(|| circuit_breakers::Reachability { started: clock::now(), ..Default::default() }));
     }
 }
 
-/// A length of time as SQL has it.
+/// Converts a duration to milliseconds, saturating.
 fn millis(duration: Duration) -> Millis {
     Millis::try_from(duration.as_millis()).unwrap_or(Millis::MAX)
 }

@@ -1,16 +1,16 @@
-//! Every SQL text but the goals': one function a statement, on SQLite and PostgreSQL alike.
+//! Database access for SQLite and PostgreSQL. Contains all SQL except goal queries, one function
+//! per statement.
 //!
-//! Each text begins with a comment that names its function, so that the database's
-//! activity view reads like code: `/* attempts::claim */` runs on both engines as it
-//! stands, `/* attempts::claim, postgres */` and `/* attempts::claim, sqlite */` where the
-//! dialects differ. A test prepares each of them on its engines. Transactions are short
-//! and never span a call to an agent. Everybody locks the repository's row first, then
-//! its replicas.
+//! Each statement starts with a label that names its function, so that it can be identified in the
+//! database's activity view. `/* attempts::claim */` runs unchanged on both engines; `/*
+//! attempts::claim, postgres */` and `/* attempts::claim, sqlite */` mark dialect variants. A test
+//! prepares every statement on its engines. Transactions are short and never span an agent call.
+//! The lock order is the repository row, then its replicas.
 //!
-//! SQLite: one connection writes, a pool of others reads and cannot write; other
-//! processes may share the file. PostgreSQL: one pool, which is renewed when its server
-//! hangs, takes no writes, or is another one, and nothing depends on the state of a session. `on!` reads, `on_writer!` is one writing statement, and
-//! `Tx` is several.
+//! SQLite uses one write connection and a read-only pool, and other processes may share the file.
+//! PostgreSQL uses one pool, which is replaced when the server hangs, becomes read-only or fails
+//! over; no code depends on session state. Use `on!` for a read, `on_writer!` for a single write
+//! and `Tx` for a transaction.
 
 use crate::model::Millis;
 use std::path::PathBuf;
@@ -19,30 +19,30 @@ use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio_util::sync::CancellationToken;
 
-pub use standing::Standing;
+pub use health::DatabaseHealth;
 
 pub mod address;
 pub mod attempts;
 pub mod audit;
-pub mod brakes;
+pub mod circuit_breakers;
 pub mod dashboards_role;
 pub mod drains;
 pub mod evaluations;
-mod file;
+mod sqlite;
 pub mod fileservers;
 pub mod findings;
 pub mod fleet;
 pub mod flows;
-mod gather;
+mod batcher;
 pub mod goals;
 pub mod goals_role;
-pub mod happenings;
+pub mod events;
 pub mod history;
 pub mod inventory;
-mod keeper;
+mod pool_monitor;
 pub mod leases;
 pub mod limits;
-pub mod parts;
+pub mod components;
 pub mod pauses;
 mod pooler;
 pub mod purges;
@@ -57,35 +57,35 @@ pub mod report;
 pub mod repositories;
 pub mod routing;
 pub(crate) mod rows;
-pub mod sample;
+pub mod synthetic_fleet;
 mod schema;
 pub mod scratch;
 pub mod scrubs;
-pub(crate) mod server;
-pub mod settings;
-pub mod standing;
-pub mod stops;
-pub mod suspects;
-pub mod tidying;
+pub(crate) mod postgres;
+pub mod goal_overrides;
+pub mod health;
+pub mod maintenance_leases;
+pub mod candidates;
+pub mod maintenance;
 mod timeouts;
 pub mod tokens;
 pub(crate) mod transaction;
 pub mod triggers;
 pub(crate) mod values;
-pub mod words;
+pub mod error;
 
 #[cfg(test)]
 pub(crate) mod tests;
 
-/// How long a caller waits for a connection, and SQLite for another's write.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// Timeout for acquiring a connection. Also the SQLite busy timeout.
+const CONNECTION_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Evaluations that collect rows at the same time. Each keeps a connection for as long as its goal takes: short
-/// statements must find others.
-const MERGES: usize = 8;
+/// Maximum number of evaluations that collect rows concurrently. Each holds a connection while its
+/// goal runs, and short statements need the remaining connections.
+const MAX_CONCURRENT_MERGES: usize = 8;
 
-/// Runs one reading statement, written once, on whichever engine it is:
-/// `on!(db, p => sqlx::query_as("/* room::function */ SELECT …").bind(x).fetch_one(p).await)`.
+/// Runs one read-only statement on either engine: `on!(db, p => sqlx::query_as("/* room::function
+/// */ SELECT …").bind(x).fetch_one(p).await)`.
 macro_rules! on {
     ($db:expr, $pool:ident => $body:expr) => {
         match $db.pools() {
@@ -94,16 +94,16 @@ macro_rules! on {
                 $body
             }
             $crate::database::Pools::Postgres(server) => {
-                let leash = server.leash();
-                let $pool = leash.pool();
-                leash.hold(async { $body }).await
+                let handle = server.pool_handle();
+                let $pool = handle.pool();
+                handle.run(async { $body }).await
             }
         }
     };
 }
 pub(crate) use on;
 
-/// As `on!`, on the connection that may write.
+/// Like `on!`, but uses a writable connection.
 macro_rules! on_writer {
     ($db:expr, $pool:ident => $body:expr) => {
         match $db.pools() {
@@ -112,44 +112,44 @@ macro_rules! on_writer {
                 $body
             }
             $crate::database::Pools::Postgres(server) => {
-                let leash = server.leash();
-                let $pool = leash.pool();
-                leash.hold(async { $body }).await
+                let handle = server.pool_handle();
+                let $pool = handle.pool();
+                handle.run(async { $body }).await
             }
         }
     };
 }
 pub(crate) use on_writer;
 
-/// A database of trued: a pool on one of the two engines.
+/// Handle to the trued database on SQLite or PostgreSQL.
 #[derive(Debug, Clone)]
 pub struct Database {
     url: String,
     pools: Pools,
-    merges: Arc<Semaphore>,
-    notes: Vec<Arc<audit::Note>>,
+    merge_permits: Arc<Semaphore>,
+    audit_entries: Vec<Arc<audit::PendingAuditEntry>>,
 }
 
-/// The two engines' pools.
+/// Engine-specific connection pools.
 #[derive(Debug, Clone)]
 pub(crate) enum Pools {
-    Sqlite(file::File),
-    Postgres(server::Server),
+    Sqlite(sqlite::SqliteBackend),
+    Postgres(postgres::PostgresBackend),
 }
 
-/// Which engine a database runs on.
+/// A supported database engine.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Engine {
-    /// Embedded, one file.
+    /// SQLite, embedded in the process.
     Sqlite,
-    /// A server.
+    /// A PostgreSQL server.
     Postgres,
 }
 
 impl Engine {
-    /// The text for this engine, where one does not do for both.
+    /// Selects the SQL variant for this engine.
     #[must_use]
-    pub(crate) const fn text(self, sqlite: &'static str, postgres: &'static str) -> &'static str {
+    pub(crate) const fn sql(self, sqlite: &'static str, postgres: &'static str) -> &'static str {
         match self {
             Self::Sqlite => sqlite,
             Self::Postgres => postgres,
@@ -157,113 +157,116 @@ impl Engine {
     }
 }
 
-/// Why a statement did not do what it was asked.
+/// Error from a database operation.
 #[derive(Debug, thiserror::Error)]
 pub enum DatabaseError {
-    /// The engine's own error.
+    /// The driver or the engine returned an error.
     #[error("{doing}")]
     Sql {
-        /// What was being done.
+        /// The operation that failed.
         doing: &'static str,
-        /// The engine's words.
+        /// The underlying error.
         #[source]
         source: sqlx::Error,
     },
-    /// The tables are of another version than this program's.
+    /// The schema version does not match this binary.
     #[error("{0}")]
-    Version(String),
-    /// What is asked cannot be, as things stand: a name is taken, a row is missing, a bound is broken.
+    SchemaVersion(String),
+    /// The request conflicts with the current state: a name is taken, a row is missing or a limit
+    /// is exceeded.
     #[error("{0}")]
-    Refused(String),
-    /// A row holds what this program cannot read.
+    Rejected(String),
+    /// A row contains a value that this binary cannot decode.
     #[error("{0}")]
-    Unreadable(String),
+    InvalidData(String),
 }
 
 impl DatabaseError {
-    /// Whether the same act may well succeed at once when it is tried again: another
-    /// transaction was in the way, and this one was undone.
+    /// Whether the transaction was rolled back because of a conflict with another one. An immediate
+    /// retry may succeed.
     #[must_use]
-    pub fn is_collision(&self) -> bool {
+    pub fn is_conflict(&self) -> bool {
         let Self::Sql { source: sqlx::Error::Database(error), .. } = self else { return false };
-        // PostgreSQL: serialization failure, deadlock. SQLite: busy, busy with an old snapshot, locked.
+        // PostgreSQL: serialization failure, deadlock. SQLite: busy, busy with a stale snapshot,
+        // locked.
         matches!(error.code().as_deref(), Some("40001" | "40P01" | "5" | "517" | "261" | "6"))
     }
 
-    /// Whether the connection ended under the statement. What only reads may be asked once more at once, on another
-    /// one; a write may have been done.
+    /// Whether the connection was lost during the statement. A read can be retried immediately on
+    /// another connection; a write may have been applied.
     #[must_use]
-    pub fn is_cut_off(&self) -> bool {
-        matches!(self, Self::Sql { source, .. } if server::is_cut_off(source))
+    pub fn is_connection_lost(&self) -> bool {
+        matches!(self, Self::Sql { source, .. } if postgres::is_connection_lost(source))
     }
 
-    /// Whether the engine's disk has no room left. Nothing was changed then.
+    /// Whether the database's disk is full. The statement changed nothing.
     #[must_use]
-    pub fn is_full(&self) -> bool {
+    pub fn is_disk_full(&self) -> bool {
         let Self::Sql { source: sqlx::Error::Database(error), .. } = self else { return false };
         matches!(error.code().as_deref(), Some("53100" | "13"))
     }
 }
 
-/// Says what was being done when the engine failed.
-pub(crate) trait Doing<T> {
-    /// `reading the goals' states`, say.
-    fn doing(self, doing: &'static str) -> Result<T>;
+/// Adds a description of the failed operation to a sqlx error.
+pub(crate) trait SqlContext<T> {
+    /// Wraps the error with a description such as `reading goal states`.
+    fn sql_context(self, sql_context: &'static str) -> Result<T>;
 }
 
-impl<T> Doing<T> for std::result::Result<T, sqlx::Error> {
-    fn doing(self, doing: &'static str) -> Result<T> {
-        self.map_err(|source| DatabaseError::Sql { doing, source })
+impl<T> SqlContext<T> for std::result::Result<T, sqlx::Error> {
+    fn sql_context(self, context: &'static str) -> Result<T> {
+        self.map_err(|source| DatabaseError::Sql { doing: context, source })
     }
 }
 
-/// Shorthand for this module's results.
+/// Result of a database operation.
 pub type Result<T> = std::result::Result<T, DatabaseError>;
 
-/// How the tables stand to this program.
+/// Compatibility of the database schema with this binary.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SchemaState {
     /// Up to date.
     Current,
-    /// So many migrations are missing.
+    /// This many migrations are pending.
     Behind(usize),
-    /// Made by a newer program, which left everything that this one knows: parts of this version may go on beside
-    /// parts of that one.
+    /// Migrated by a newer version, but still compatible. Components of both versions can run side
+    /// by side.
     Ahead {
         /// The highest migration in the database.
         found: i64,
-        /// The highest that this program knows.
+        /// The highest migration in this binary.
         known: i64,
     },
-    /// Made by a newer program, and without what this one needs.
-    Newer {
+    /// Migrated by a newer version and incompatible with this binary.
+    Incompatible {
         /// The highest migration in the database.
         found: i64,
-        /// The highest that this program knows.
+        /// The highest migration in this binary.
         known: i64,
     },
 }
 
 impl Database {
-    /// Opens `sqlite:PATH` (or `sqlite://PATH`; the file is made) or `postgres://…`, where several servers may be
-    /// named and the one that takes writes is used. Applies no migration.
+    /// Opens `sqlite:PATH` or `sqlite://PATH`, creating the file if needed, or `postgres://…`. A
+    /// PostgreSQL URL may list several hosts, of which the writable one is used. Does not apply
+    /// migrations.
     ///
     /// # Errors
-    /// When the URL is of neither kind, or the engine cannot be reached within ten seconds.
+    /// Fails if the URL scheme is unsupported or the database is unreachable for ten seconds.
     pub async fn open(url: &str) -> Result<Self> {
         let pools = if let Some(rest) = url.strip_prefix("sqlite:") {
-            Pools::Sqlite(file::File::open(rest.strip_prefix("//").unwrap_or(rest)).await?)
+            Pools::Sqlite(sqlite::SqliteBackend::open(rest.strip_prefix("//").unwrap_or(rest)).await?)
         } else if url.starts_with("postgres://") || url.starts_with("postgresql://") {
-            Pools::Postgres(server::Server::open(url).await?)
+            Pools::Postgres(postgres::PostgresBackend::open(url).await?)
         } else {
-            return Err(DatabaseError::Refused(
-                "a database's URL begins with sqlite: or postgres://".to_owned(),
+            return Err(DatabaseError::Rejected(
+                "the database URL must start with sqlite: or postgres://".to_owned(),
             ));
         };
-        Ok(Self { url: url.to_owned(), pools, merges: Arc::new(Semaphore::new(MERGES)), notes: Vec::new() })
+        Ok(Self { url: url.to_owned(), pools, merge_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_MERGES)), audit_entries: Vec::new() })
     }
 
-    /// The engine it runs on.
+    /// Returns the database engine.
     #[must_use]
     pub const fn engine(&self) -> Engine {
         match self.pools {
@@ -272,88 +275,88 @@ impl Database {
         }
     }
 
-    /// The URL it was opened with, for goal sessions.
+    /// Returns the connection URL, for opening goal sessions.
     #[must_use]
     pub fn url(&self) -> &str {
         &self.url
     }
 
-    /// Looks after it until stopped: says how it stands, and renews connections when they are of no use any more.
-    pub async fn keep(&self, stop: CancellationToken) {
+    /// Monitors database health and replaces unusable connections until `stop` is cancelled.
+    pub async fn run_monitor(&self, stop: CancellationToken) {
         match &self.pools {
-            Pools::Sqlite(file) => file.keep(stop).await,
-            Pools::Postgres(server) => keeper::keep(server, stop).await,
+            Pools::Sqlite(file) => file.run_monitor(stop).await,
+            Pools::Postgres(server) => pool_monitor::run(server, stop).await,
         }
     }
 
-    /// How it stood at the keeper's last look.
+    /// Returns the result of the latest health check.
     #[must_use]
-    pub fn standing(&self) -> Standing {
+    pub fn health(&self) -> DatabaseHealth {
         match &self.pools {
-            Pools::Sqlite(file) => file.standing(),
-            Pools::Postgres(server) => server.standing(),
+            Pools::Sqlite(file) => file.health(),
+            Pools::Postgres(server) => server.health(),
         }
     }
 
-    /// Host and port of the server that is used now; none: a file, or a socket.
+    /// Returns the host and port of the current server, or `None` for a file or a Unix socket.
     #[must_use]
     pub fn host(&self) -> Option<(String, u16)> {
         let Pools::Postgres(server) = &self.pools else { return None };
-        let options = server.address(server.at());
+        let options = server.address(server.address_index());
         options.get_socket().is_none().then(|| (options.get_host().to_owned(), options.get_port()))
     }
 
-    /// Where the password of a server stands: it is read again when the server refuses the one of the URL.
-    pub fn follow_password(&self, file: PathBuf) {
+    /// Sets the password file, which is reloaded when the server rejects the current password.
+    pub fn set_password_file(&self, file: PathBuf) {
         if let Pools::Postgres(server) = &self.pools {
-            server.follow_password(file);
+            server.set_password_file(file);
         }
     }
 
-    /// The role, and its password as that file has it now; none: there is no file to follow.
-    pub async fn login(&self) -> Option<(String, String)> {
+    /// Returns the role and the current password from the password file, or `None` if there is no
+    /// such file.
+    pub async fn current_credentials(&self) -> Option<(String, String)> {
         let Pools::Postgres(server) = &self.pools else { return None };
-        server.login().await
+        server.current_credentials().await
     }
 
-    /// How its tables stand to this program.
+    /// Compares the schema with this binary's migrations.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a database error.
     pub async fn schema(&self) -> Result<SchemaState> {
         schema::state(self).await
     }
 
-    /// Applies what is missing; refuses tables that are newer than this program. Returns how many it applied.
-    /// Two processes may do it at once: one waits for the other.
+    /// Applies pending migrations and returns their number. Concurrent callers are serialized.
     ///
     /// # Errors
-    /// When the tables are newer, or the engine fails.
+    /// Fails if the schema is newer than this binary, or on a database error.
     pub async fn migrate(&self) -> Result<usize> {
         schema::migrate(self).await
     }
 
-    /// Now, by the database's clock.
+    /// Returns the current time by the database clock.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a database error.
     pub async fn now(&self) -> Result<Millis> {
         on!(self, p => sqlx::query_scalar("/* database::now */ SELECT now FROM clock").fetch_one(p).await)
-            .doing("reading the database's clock")
+            .sql_context("reading the database clock")
     }
 
-    /// The same database for one change by a person: a transaction that is begun with it keeps who makes the change, and
-    /// why, or changes nothing. For functions that are one transaction; a single statement keeps nothing. What is about
-    /// several is noted once for each.
+    /// Returns a handle that writes `change` to the audit log atomically with any transaction begun
+    /// on it. Use it only with functions that run exactly one transaction: single statements are
+    /// not audited. For several subjects, call it once per subject.
     #[must_use]
-    pub fn noting(&self, change: &audit::Change<'_>) -> Self {
-        let mut noting = self.clone();
-        noting.notes.push(Arc::new(change.into()));
-        noting
+    pub fn with_audit(&self, change: &audit::AuditEvent<'_>) -> Self {
+        let mut with_audit = self.clone();
+        with_audit.audit_entries.push(Arc::new(change.into()));
+        with_audit
     }
 
-    fn notes(&self) -> &[Arc<audit::Note>] {
-        &self.notes
+    fn audit_entries(&self) -> &[Arc<audit::PendingAuditEntry>] {
+        &self.audit_entries
     }
 
     /// Closes all connections.
@@ -367,9 +370,9 @@ impl Database {
         }
     }
 
-    /// A place among those that collect rows.
+    /// Waits for one of the [`MAX_CONCURRENT_MERGES`] permits to collect evaluation rows.
     pub(crate) async fn merge_permit(&self) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.merges).acquire_owned().await.ok()
+        Arc::clone(&self.merge_permits).acquire_owned().await.ok()
     }
 
     pub(crate) const fn pools(&self) -> &Pools {

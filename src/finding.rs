@@ -1,12 +1,12 @@
-//! Compare, order, throttle, admit. Pure: facts in, decisions out.
+//! The repair scheduler: orders, throttles and admits findings. No I/O.
 //!
-//! One call decides one dispatch round. For each ready finding there is exactly one
-//! decision: a plan without open choices, a reason to wait, or the attempt that must
-//! yield first. Limits are derived from the live attempts each time, never kept.
+//! One call decides one dispatch round. Each ready finding gets exactly one decision: a plan, a
+//! deferral, or an attempt to preempt first. Usage of limits is recomputed from the live attempts
+//! in every round.
 
 pub mod admit;
 mod limits;
 mod order;
-pub mod undo;
+pub mod oscillation;
 
-pub use admit::{Admission, Facts, TIRED_AFTER, admit};
+pub use admit::{Admission, SchedulerInput, DEPRIORITIZE_AFTER, admit};

@@ -1,415 +1,419 @@
-//! The client side of agents: one signed call a function, with a deadline, and errors by kind.
+//! RPC client for agents: one function per signed call, with timeouts and typed errors.
 //!
-//! What changes nothing is asked again where that may help (`again`); everything else is its caller's, who knows
-//! whether a second try is safe. Each call carries a grant of its own,
-//! signed for this agent, this action and (for changes) this epoch. Long calls have no bound on the whole, only on
-//! silence; hanging up ends the work at the agent.
+//! Some read-only calls are retried automatically. All other retries are left to the caller, which
+//! knows whether they are safe. Each call carries its own grant, signed for one agent, one action
+//! and, for changes, one epoch. Long-running calls have an idle timeout but no overall limit.
+//! Disconnecting cancels the operation on the agent.
 
-mod again;
-mod away;
+mod retry;
+mod removal;
 pub mod budget;
 mod call;
-mod class;
+mod error_class;
 mod import;
-mod lines;
+mod operation;
 mod push;
 mod read;
-mod references;
-mod standstill;
+mod refs;
+mod stall;
 
-pub use class::Class;
+pub use error_class::ErrorClass;
 pub use import::Importer;
 pub use push::PushedObjects;
-pub use read::{Frames, GitRead};
-pub use standstill::stalled;
+pub use read::{Frames, GitReadOptions};
+pub use stall::stalled;
 
 use crate::clock;
 use crate::model::Millis;
-use crate::model::contents::{ContentsPage, EpochsAnswer, RemovalMarker};
-use crate::model::grant::{Action, End, Enrolment, Grant};
+use crate::model::contents::{ContentsPage, EpochsResponse, RemovalMarker};
+use crate::model::grant::{Action, Endpoint, Credentials, Grant};
 use crate::model::id::RepositoryId;
 use crate::model::wire::{
-    ChecksumAnswer, ChecksumRequest, CopyAnswer, Identity, InventoryPage, PartsList, Progress, Refusal,
-    RepackAnswer, ReplicateRequest, ResyncRequest, SalvageRequest, Status, VerifyAnswer,
+    ChecksumResponse, ChecksumRequest, CopyResponse, ReplicaIdentity, InventoryPage, TrustedComponents, OperationProgress, RpcError,
+    RepackResponse, ReplicateRequest, ResyncRequest, SalvageRequest, AgentStatus, VerifyResponse,
 };
 use anyhow::Context as _;
-use call::Call;
+use call::AgentCall;
 use reqwest::Method;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Why a call brought no answer.
+/// The reason an RPC to an agent failed.
 #[derive(Debug, thiserror::Error)]
 pub enum CallError {
-    /// The agent answered no, and why.
+    /// The agent rejected the request.
     #[error(transparent)]
-    Refused(#[from] Refusal),
-    /// No connection, or it broke before or amid the answer.
-    #[error("{fileserver} cannot be reached: {why}")]
+    Rejected(#[from] RpcError),
+    /// The connection could not be established, or broke before the response was complete.
+    #[error("{fileserver} is unreachable: {reason}")]
     Unreachable {
-        /// The fileserver's name.
+        /// Name of the fileserver.
         fileserver: String,
-        /// What broke.
-        why: String,
+        /// The connection error.
+        reason: String,
     },
-    /// Nothing came for as long as was allowed.
-    #[error("{fileserver} did not answer within {after:?}")]
+    /// The agent did not respond in time.
+    #[error("{fileserver} did not respond within {after:?}")]
     TimedOut {
-        /// The fileserver's name.
+        /// Name of the fileserver.
         fileserver: String,
-        /// How long was waited.
+        /// The timeout that expired.
         after: Duration,
     },
     /// The caller's token was cancelled.
     #[error("cancelled")]
     Cancelled,
-    /// An answer that this version cannot read.
-    #[error("{fileserver} answered what cannot be read: {why}")]
-    Unreadable {
-        /// The fileserver's name.
+    /// The response could not be parsed.
+    #[error("invalid response from {fileserver}: {reason}")]
+    InvalidResponse {
+        /// Name of the fileserver.
         fileserver: String,
-        /// What was found.
-        why: String,
+        /// The parse error.
+        reason: String,
     },
 }
 
-/// How long a grant for a short call holds: the call's own time, and clocks that differ a little.
-const SHORT_GRANT: Millis = 60_000;
-/// How long a grant for a copy holds: the source is shown it again for every file.
-const LONG_GRANT: Millis = 12 * 60 * 60 * 1000;
-/// The longest that a short call may take.
-const SHORT: Duration = Duration::from_secs(30);
-/// Setting aside measures the copy.
-const MEASURING: Duration = Duration::from_mins(2);
-/// A checksum reads every reference, and a million loose ones take minutes. Who asks may wait for less.
-const CHECKSUM: Duration = Duration::from_mins(10);
+/// Lifetime of a grant for a short call. Covers the call and some clock skew.
+const SHORT_GRANT_TTL: Millis = 60_000;
+/// Lifetime of a grant for a transfer, which presents it to the source again for every file.
+const LONG_GRANT_TTL: Millis = 12 * 60 * 60 * 1000;
+/// Timeout for short calls.
+const SHORT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout for calls that measure a replica's size, such as quarantining.
+const DISK_SCAN_TIMEOUT: Duration = Duration::from_mins(2);
+/// Timeout for a checksum, which reads every ref. A million loose refs take minutes. Callers may
+/// use a shorter timeout.
+const CHECKSUM_TIMEOUT: Duration = Duration::from_mins(10);
 
-/// Calls agents in the name of one part.
+/// Calls agents on behalf of one component.
 #[derive(Clone)]
-pub struct Agents {
+pub struct AgentClient {
     http: reqwest::Client,
     fleet: Arc<str>,
-    part: Arc<str>,
+    component: Arc<str>,
     key: Arc<ed25519_dalek::SigningKey>,
-    budget: Arc<budget::Budget>,
-    clock: clock::Told,
+    budget: Arc<budget::RetryBudget>,
+    clock: clock::SyncedClock,
 }
 
-impl std::fmt::Debug for Agents {
+impl std::fmt::Debug for AgentClient {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Agents {{ fleet: {}, part: {}, key: … }}", self.fleet, self.part)
+        write!(f, "Agents {{ fleet: {}, part: {}, key: … }}", self.fleet, self.component)
     }
 }
 
-/// What is asked for, apart from where.
-struct Wish<'a> {
+/// The contents of a grant, other than its destination.
+struct GrantSpec<'a> {
     action: Action,
     repository: Option<RepositoryId>,
-    source: Option<&'a End>,
+    source: Option<&'a Endpoint>,
     epoch: Option<i64>,
-    holds_for: Millis,
+    ttl: Millis,
 }
 
-impl Wish<'_> {
-    const fn about(action: Action, repository: Option<RepositoryId>) -> Self {
-        Self { action, repository, source: None, epoch: None, holds_for: SHORT_GRANT }
+impl GrantSpec<'_> {
+    const fn new(action: Action, repository: Option<RepositoryId>) -> Self {
+        Self { action, repository, source: None, epoch: None, ttl: SHORT_GRANT_TTL }
     }
 }
 
-/// Bounds of one long call: it ends when `cancel` is cancelled, or when no line came for `quiet`.
+/// Controls one long-running call. The call ends when `cancel` is cancelled or no line arrives
+/// within `idle_timeout`.
 #[derive(Debug, Clone)]
-pub struct Watch {
-    /// Ends the call, and with it the work at the agent.
+pub struct CallControl {
+    /// Cancels the call and the operation on the agent.
     pub cancel: CancellationToken,
-    /// Longest silence once it has begun to answer.
-    pub quiet: Duration,
-    /// Told of each progress line; only the last matters.
-    pub progress: tokio::sync::watch::Sender<Option<Progress>>,
+    /// Maximum time between lines once the response has started.
+    pub idle_timeout: Duration,
+    /// Receives the latest progress update.
+    pub progress: tokio::sync::watch::Sender<Option<OperationProgress>>,
 }
 
-impl Agents {
-    /// A client that signs as the enrolled part.
+impl AgentClient {
+    /// Creates a client that signs with the component's credentials.
     ///
     /// # Errors
-    /// When the enrolment's key is not one.
-    pub fn new(enrolment: &Enrolment) -> anyhow::Result<Self> {
-        let key = enrolment.signing_key().context("the enrolment's secret key is not a key")?;
+    /// Fails if the secret key is invalid.
+    pub fn new(credentials: &Credentials) -> anyhow::Result<Self> {
+        let key = credentials.signing_key().context("invalid secret key in the credentials file")?;
         Ok(Self {
             http: call::client()?,
-            fleet: enrolment.fleet.as_str().into(),
-            part: enrolment.part.id.as_str().into(),
+            fleet: credentials.fleet.as_str().into(),
+            component: credentials.component.id.as_str().into(),
             key: Arc::new(key),
             budget: Arc::default(),
-            clock: clock::Told::default(),
+            clock: clock::SyncedClock::default(),
         })
     }
 
-    /// The same, signing by a clock that is told the time. By this machine's alone, agents would refuse every call for as
-    /// long as it is set back.
+    /// Uses a synchronized clock for grant expiry. With the local clock alone, agents reject every
+    /// call while that clock is behind.
     #[must_use]
-    pub fn by(self, clock: &clock::Told) -> Self {
+    pub fn with_clock(self, clock: &clock::SyncedClock) -> Self {
         Self { clock: clock.clone(), ..self }
     }
 
-    /// The fleet that it calls in the name of.
+    /// Returns the fleet that this client signs for.
     #[must_use]
     pub fn fleet(&self) -> &str {
         &self.fleet
     }
 
-    /// The agent's status, within `timeout`.
+    /// Fetches the agent's status within `timeout`.
     ///
     /// # Errors
-    /// As [`CallError`].
-    pub async fn status(&self, to: &End, timeout: Duration) -> Result<Status, CallError> {
-        let grant = self.sign(to, &Wish::about(Action::Observe, None));
-        self.call(to, &grant, Method::GET, "/v1/status").answer(timeout).await
+    /// See [`CallError`].
+    pub async fn status(&self, agent: &Endpoint, timeout: Duration) -> Result<AgentStatus, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
+        self.call(agent, &grant, Method::GET, "/v1/status").send_json(timeout).await
     }
 
-    /// Gives the agent a new list of parts.
+    /// Replaces the agent's list of trusted components.
     ///
     /// # Errors
-    /// As [`CallError`].
-    pub async fn put_parts(&self, to: &End, parts: &PartsList) -> Result<(), CallError> {
-        let grant = self.sign(to, &Wish::about(Action::Configure, None));
-        self.call(to, &grant, Method::PUT, "/v1/parts").json(parts).done(SHORT).await
+    /// See [`CallError`].
+    pub async fn put_components(&self, agent: &Endpoint, components: &TrustedComponents) -> Result<(), CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Configure, None));
+        self.call(agent, &grant, Method::PUT, "/v1/parts").json(components).send_discarding(SHORT_TIMEOUT).await
     }
 
-    /// One page of the inventory.
+    /// Fetches one page of the inventory.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn inventory(
         &self,
-        to: &End,
+        agent: &Endpoint,
         since: i64,
         after: RepositoryId,
         limit: i64,
     ) -> Result<InventoryPage, CallError> {
-        let grant = self.sign(to, &Wish::about(Action::Observe, None));
+        let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
         let path = format!("/v1/inventory?since={since}&after={after}&limit={limit}");
-        self.call(to, &grant, Method::GET, &path).answer(SHORT).await
+        self.call(agent, &grant, Method::GET, &path).send_json(SHORT_TIMEOUT).await
     }
 
-    /// A checksum, behind a fence. No epoch is needed: it changes nothing but the fence.
+    /// Fetches a replica's checksum after fencing. No epoch is needed, because only the fence
+    /// changes.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn checksum(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
-        ask: &ChecksumRequest,
-    ) -> Result<ChecksumAnswer, CallError> {
+        request: &ChecksumRequest,
+    ) -> Result<ChecksumResponse, CallError> {
         let path = format!("/v1/repositories/{id}/checksum");
-        self.again(|| {
-            let grant = self.sign(to, &Wish::about(Action::Verify, Some(id)));
-            self.call(to, &grant, Method::POST, &path).json(ask).answer(CHECKSUM)
+        self.with_retries(|| {
+            let grant = self.sign(agent, &GrantSpec::new(Action::Verify, Some(id)));
+            self.call(agent, &grant, Method::POST, &path).json(request).send_json(CHECKSUM_TIMEOUT)
         })
         .await
     }
 
-    /// Compares a copy with its disk.
+    /// Verifies a replica on disk.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn verify(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         epoch: i64,
-        ask: &ChecksumRequest,
-        watch: &Watch,
-    ) -> Result<VerifyAnswer, CallError> {
-        let wish =
-            Wish { epoch: Some(epoch), holds_for: LONG_GRANT, ..Wish::about(Action::Verify, Some(id)) };
+        request: &ChecksumRequest,
+        control: &CallControl,
+    ) -> Result<VerifyResponse, CallError> {
+        let spec =
+            GrantSpec { epoch: Some(epoch), ttl: LONG_GRANT_TTL, ..GrantSpec::new(Action::Verify, Some(id)) };
         let path = format!("/v1/repositories/{id}/verify");
-        self.call(to, &self.sign(to, &wish), Method::POST, &path).json(ask).watched(watch).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
     }
 
-    /// The parts that the agent believes.
+    /// Fetches the agent's list of trusted components.
     ///
     /// # Errors
-    /// As [`CallError`].
-    pub async fn parts(&self, to: &End) -> Result<PartsList, CallError> {
-        let grant = self.sign(to, &Wish::about(Action::Observe, None));
-        self.call(to, &grant, Method::GET, "/v1/parts").answer(SHORT).await
+    /// See [`CallError`].
+    pub async fn components(&self, agent: &Endpoint) -> Result<TrustedComponents, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
+        self.call(agent, &grant, Method::GET, "/v1/parts").send_json(SHORT_TIMEOUT).await
     }
 
-    /// One page of all that its disk holds.
+    /// Fetches one page of the replicas on the agent's disk.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn contents(
         &self,
-        to: &End,
+        agent: &Endpoint,
         after: RepositoryId,
         limit: i64,
     ) -> Result<ContentsPage, CallError> {
-        let grant = self.sign(to, &Wish::about(Action::Observe, None));
+        let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
         let path = format!("/v1/contents?after={after}&limit={limit}");
-        self.call(to, &grant, Method::GET, &path).answer(MEASURING).await
+        self.call(agent, &grant, Method::GET, &path).send_json(DISK_SCAN_TIMEOUT).await
     }
 
-    /// The epochs that it has seen of a repository.
+    /// Fetches the highest epochs that the agent has seen for a repository.
     ///
     /// # Errors
-    /// As [`CallError`].
-    pub async fn epochs(&self, to: &End, id: RepositoryId) -> Result<EpochsAnswer, CallError> {
+    /// See [`CallError`].
+    pub async fn epochs(&self, agent: &Endpoint, id: RepositoryId) -> Result<EpochsResponse, CallError> {
         let path = format!("/v1/repositories/{id}/epochs");
-        self.again(|| {
-            let grant = self.sign(to, &Wish::about(Action::Observe, Some(id)));
-            self.call(to, &grant, Method::GET, &path).answer(SHORT)
+        self.with_retries(|| {
+            let grant = self.sign(agent, &GrantSpec::new(Action::Observe, Some(id)));
+            self.call(agent, &grant, Method::GET, &path).send_json(SHORT_TIMEOUT)
         })
         .await
     }
 
-    /// Writes down anew what a copy is.
+    /// Rewrites the identity stored next to a replica.
     ///
     /// # Errors
-    /// As [`CallError`].
-    pub async fn identify(&self, to: &End, epoch: i64, identity: &Identity) -> Result<(), CallError> {
+    /// See [`CallError`].
+    pub async fn put_identity(&self, agent: &Endpoint, epoch: i64, identity: &ReplicaIdentity) -> Result<(), CallError> {
         let id = identity.repository;
-        let wish = Wish { epoch: Some(epoch), ..Wish::about(Action::Repair, Some(id)) };
+        let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
         let path = format!("/v1/repositories/{id}/identity");
-        self.call(to, &self.sign(to, &wish), Method::PUT, &path).json(identity).done(SHORT).await
+        self.call(agent, &self.sign(agent, &spec), Method::PUT, &path).json(identity).send_discarding(SHORT_TIMEOUT).await
     }
 
     /// Stores a removal marker next to a replica.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn put_removal_marker(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         marker: &RemovalMarker,
     ) -> Result<(), CallError> {
-        let wish = Wish::about(Action::Configure, Some(id));
+        let spec = GrantSpec::new(Action::Configure, Some(id));
         let path = format!("/v1/repositories/{id}/removal");
-        self.call(to, &self.sign(to, &wish), Method::PUT, &path).json(marker).done(SHORT).await
+        self.call(agent, &self.sign(agent, &spec), Method::PUT, &path).json(marker).send_discarding(SHORT_TIMEOUT).await
     }
 
-    /// Checks every object of a copy, politely: it may take hours.
+    /// Checks every object of a replica at low priority. This can take hours.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn scrub(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         epoch: i64,
-        ask: &ChecksumRequest,
-        watch: &Watch,
-    ) -> Result<VerifyAnswer, CallError> {
-        let wish =
-            Wish { epoch: Some(epoch), holds_for: LONG_GRANT, ..Wish::about(Action::Verify, Some(id)) };
+        request: &ChecksumRequest,
+        control: &CallControl,
+    ) -> Result<VerifyResponse, CallError> {
+        let spec =
+            GrantSpec { epoch: Some(epoch), ttl: LONG_GRANT_TTL, ..GrantSpec::new(Action::Verify, Some(id)) };
         let path = format!("/v1/repositories/{id}/scrub");
-        self.call(to, &self.sign(to, &wish), Method::POST, &path).json(ask).watched(watch).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
     }
 
-    /// Packs a copy anew.
+    /// Repacks a replica.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn repack(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         epoch: i64,
-        watch: &Watch,
-    ) -> Result<RepackAnswer, CallError> {
-        let wish = Wish { epoch: Some(epoch), ..Wish::about(Action::Repair, Some(id)) };
+        control: &CallControl,
+    ) -> Result<RepackResponse, CallError> {
+        let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
         let path = format!("/v1/repositories/{id}/repack");
-        self.call(to, &self.sign(to, &wish), Method::POST, &path).watched(watch).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).send_operation(control).await
     }
 
-    /// Brings a copy to what `source` has.
+    /// Updates a replica to match `source`.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn resync(
         &self,
-        to: &End,
-        source: &End,
+        agent: &Endpoint,
+        source: &Endpoint,
         id: RepositoryId,
         epoch: i64,
-        ask: &ResyncRequest,
-        watch: &Watch,
-    ) -> Result<CopyAnswer, CallError> {
-        let grant = self.sign(to, &copying(source, id, epoch));
+        request: &ResyncRequest,
+        control: &CallControl,
+    ) -> Result<CopyResponse, CallError> {
+        let grant = self.sign(agent, &transfer_grant(source, id, epoch));
         let path = format!("/v1/repositories/{id}/resync");
-        self.call(to, &grant, Method::POST, &path).json(ask).watched(watch).await
+        self.call(agent, &grant, Method::POST, &path).json(request).send_operation(control).await
     }
 
-    /// Signs a grant that lets `to` read a repository from `source`, for [`SalvageRequest::source_grants`].
+    /// Signs a grant that lets `agent` read a repository from `source`, for
+    /// [`SalvageRequest::source_grants`].
     #[must_use]
-    pub fn source_grant(&self, to: &End, source: &End, id: RepositoryId, epoch: i64) -> String {
-        self.sign(to, &copying(source, id, epoch))
+    pub fn source_grant(&self, agent: &Endpoint, source: &Endpoint, id: RepositoryId, epoch: i64) -> String {
+        self.sign(agent, &transfer_grant(source, id, epoch))
     }
 
-    /// Rebuilds the replica on `to` from the valid objects of several corrupt replicas.
+    /// Rebuilds the replica on `agent` from the valid objects of several corrupt replicas.
     ///
     /// # Errors
-    /// As [`CallError`]. The agent returns `Damaged` if the replicas together are incomplete.
+    /// See [`CallError`]. The agent reports corruption if the replicas together are incomplete.
     pub async fn salvage(
         &self,
-        to: &End,
+        agent: &Endpoint,
         epoch: i64,
         request: &SalvageRequest,
-        watch: &Watch,
-    ) -> Result<CopyAnswer, CallError> {
+        control: &CallControl,
+    ) -> Result<CopyResponse, CallError> {
         let id = request.identity.repository;
-        let grant = self.sign(to, &Wish { epoch: Some(epoch), ..Wish::about(Action::Repair, Some(id)) });
+        let grant = self.sign(agent, &GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) });
         let path = format!("/v1/repositories/{id}/salvage");
-        self.call(to, &grant, Method::POST, &path).json(request).watched(watch).await
+        self.call(agent, &grant, Method::POST, &path).json(request).send_operation(control).await
     }
 
-    /// Makes a first copy of what `source` has.
+    /// Creates a new replica from `source`.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn replicate(
         &self,
-        to: &End,
-        source: &End,
+        agent: &Endpoint,
+        source: &Endpoint,
         id: RepositoryId,
         epoch: i64,
-        ask: &ReplicateRequest,
-        watch: &Watch,
-    ) -> Result<CopyAnswer, CallError> {
-        let grant = self.sign(to, &copying(source, id, epoch));
+        request: &ReplicateRequest,
+        control: &CallControl,
+    ) -> Result<CopyResponse, CallError> {
+        let grant = self.sign(agent, &transfer_grant(source, id, epoch));
         let path = format!("/v1/repositories/{id}/replicate");
-        self.call(to, &grant, Method::POST, &path).json(ask).watched(watch).await
+        self.call(agent, &grant, Method::POST, &path).json(request).send_operation(control).await
     }
 
-    fn call<'a>(&'a self, to: &'a End, grant: &str, method: Method, path: &str) -> Call<'a> {
-        Call::new(&self.http, to, grant, method, path)
+    fn call<'a>(&'a self, agent: &'a Endpoint, grant: &str, method: Method, path: &str) -> AgentCall<'a> {
+        AgentCall::new(&self.http, agent, grant, method, path)
     }
 
-    fn sign(&self, to: &End, wish: &Wish<'_>) -> String {
+    fn sign(&self, agent: &Endpoint, spec: &GrantSpec<'_>) -> String {
         let grant = Grant {
             fleet: self.fleet.to_string(),
-            part: self.part.to_string(),
-            action: wish.action,
-            repository: wish.repository,
-            destination: to.clone(),
-            source: wish.source.cloned(),
-            epoch: wish.epoch,
-            expires_at: self.clock.now() + wish.holds_for,
+            component: self.component.to_string(),
+            action: spec.action,
+            repository: spec.repository,
+            destination: agent.clone(),
+            source: spec.source.cloned(),
+            epoch: spec.epoch,
+            expires_at: self.clock.now() + spec.ttl,
         };
         grant.sign(&self.key)
     }
 }
 
-const fn copying(source: &End, id: RepositoryId, epoch: i64) -> Wish<'_> {
-    Wish {
+const fn transfer_grant(source: &Endpoint, id: RepositoryId, epoch: i64) -> GrantSpec<'_> {
+    GrantSpec {
         action: Action::Repair,
         repository: Some(id),
         source: Some(source),
         epoch: Some(epoch),
-        holds_for: LONG_GRANT,
+        ttl: LONG_GRANT_TTL,
     }
 }
 

@@ -1,9 +1,9 @@
-//! Goals: parse a goal file, evaluate it read-only, rows to exceptions.
+//! Goals: parsing goal files, evaluating them read-only and converting rows to violations.
 //!
-//! A goal is a statement about the fleet, kept as a SQL query that returns the
-//! exceptions. This module knows nothing of repairs, findings' states, or the
-//! database's own statements: it turns text into [`Goal`]s, and a [`Goal`] and a
-//! moment into [`Exception`](crate::model::finding::Exception)s, within bounds.
+//! A goal is a statement about the fleet, written as a SQL query that returns its violations. This
+//! module parses text into [`Goal`]s and evaluates a [`Goal`] at a timestamp into
+//! [`Violation`](crate::model::finding::Violation)s, within time and row limits. It does not depend
+//! on repairs, finding states or the database module's queries.
 
 pub mod constant;
 pub mod contract;
@@ -16,30 +16,30 @@ pub mod library;
 pub mod lint;
 pub mod schedule;
 pub mod session;
-pub mod setting;
-pub mod shipped;
+pub mod overrides;
+pub mod builtin;
 pub mod sql;
 pub mod sqlstate;
 pub mod summary;
-pub mod text;
+pub mod diagnostic;
 pub mod token;
-pub mod trial;
+pub mod dry_run;
 pub mod value;
 
 pub use file::Goal;
 
-/// The engine that a goal's text is for: it decides how quotes and comments are read, and which variant of a
-/// file is taken.
+/// The database engine that a goal is written for. It determines how quotes and comments are
+/// tokenized and which file variant is used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Engine {
-    /// Embedded, one file.
+pub enum SqlEngine {
+    /// Embedded SQLite database in a single file.
     Sqlite,
-    /// A server.
+    /// PostgreSQL server.
     Postgres,
 }
 
-impl Engine {
-    /// The word in a variant's file name: `<name>.postgres.sql`.
+impl SqlEngine {
+    /// Returns the engine name used in variant file names, such as `<name>.postgres.sql`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {

@@ -1,17 +1,18 @@
-//! The HTTP API: what the commands need, health, metrics; and the same for people, as pages.
+//! The HTTP API, the health and metrics endpoints, and the web UI.
 //!
-//! It answers from SQL and writes wishes to SQL; it never calls an agent. What it cannot do itself
-//! (sign a grant, wake a controller, know where an agent's root is) is handed to it as [`Hooks`].
-//! Who asks, and whether they may, is found out before any handler runs: [`access`].
+//! Handlers read from the database and write requested changes to it; they never call an agent.
+//! Everything else (signing a grant, waking a controller, resolving a path on an agent) is injected
+//! as [`ApiHooks`]. The [`auth`] middleware authenticates and authorizes each request before its
+//! handler runs.
 
-pub mod access;
-pub mod adoptions;
-mod again;
+pub mod auth;
+pub mod adopt;
+mod retry;
 mod backlog;
-pub mod brakes;
-pub mod codes;
+pub mod circuit_breakers;
+pub mod health_checks;
 pub mod compare;
-pub mod described;
+pub mod handler_schema;
 pub mod drains;
 pub mod fileservers;
 pub mod forecasts;
@@ -23,57 +24,57 @@ pub mod listen;
 pub mod mutes;
 mod names;
 pub mod openapi;
-pub mod pages;
-pub mod part;
-pub mod parts;
-pub mod past;
-pub mod populating;
-pub mod problem;
-pub mod references;
+pub mod ui;
+pub mod probes;
+pub mod components;
+pub mod history;
+pub mod populate;
+pub mod error;
+pub mod refs;
 pub mod removals;
 pub mod repositories;
 pub mod routes;
 pub mod sampler;
-pub mod shapes;
+pub mod types;
 pub mod state;
 pub mod status;
-pub mod steering;
-pub mod stops;
+pub mod overrides;
+pub mod maintenance_leases;
 pub mod tokens;
-pub mod trial;
+pub mod dry_run;
 pub mod v1;
 pub mod why;
 pub mod work;
 
 pub use listen::{ListenError, bind, bind_anywhere, serve};
-pub use state::{Api, Hooks, Limited};
+pub use state::{ApiState, ApiHooks, ConfiguredLimits};
 
 use axum::Router;
 use axum::extract::DefaultBodyLimit;
 use axum::middleware::{from_fn, from_fn_with_state, map_response};
 use axum::routing::{get, post};
 
-/// Largest body that is read: receipts of a few hundred agents, a goal file.
-const LARGEST_BODY: usize = 1 << 20;
+/// Maximum request body size in bytes. Fits a goal file or the receipts of a few hundred agents.
+const MAX_BODY_BYTES: usize = 1 << 20;
 
-/// All routes.
-pub fn router(api: Api) -> Router {
-    let v1 = v1::routes().router().fallback(problem::no_such_path).layer(map_response(problem::told));
+/// Builds the router with all routes and middleware.
+pub fn router(api: ApiState) -> Router {
+    let v1 = v1::routes().router().fallback(error::path_not_found).layer(map_response(error::normalize_rejection));
     Router::new()
         .route("/livez", get(health::livez))
         .route("/readyz", get(health::readyz))
         .route("/healthz", get(health::healthz))
         .route("/metrics", get(health::metrics))
-        .route("/login", post(access::login::log_in))
-        .route("/logout", post(access::login::log_out))
+        .route("/login", post(auth::login::log_in))
+        .route("/logout", post(auth::login::log_out))
         .route("/api/openapi.json", get(openapi::show))
         .nest("/api/v1", v1)
-        .merge(pages::routes())
-        .fallback(problem::no_such_path)
-        .layer(from_fn_with_state(api.clone(), access::admit))
-        .layer(from_fn(again::read_again))
-        .layer(from_fn(pages::dress::dress))
-        .layer(DefaultBodyLimit::max(LARGEST_BODY))
+        .merge(ui::routes())
+        .fallback(error::path_not_found)
+        .layer(from_fn_with_state(api.clone(), auth::authenticate))
+        .layer(from_fn(retry::retry_reads))
+        .layer(from_fn(ui::security_headers::apply))
+        .layer(DefaultBodyLimit::max(MAX_BODY_BYTES))
         .with_state(api)
 }
 

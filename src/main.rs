@@ -1,4 +1,4 @@
-//! Parse arguments, run, print the error chain, exit with its code.
+//! Entry point: parses arguments, runs the command, prints any error chain and exits with its code.
 
 use std::process::ExitCode;
 

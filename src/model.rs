@@ -1,13 +1,12 @@
-//! The nouns of trued, their states, and the few laws that two stages share.
+//! Domain types, their states, and the rules shared between components.
 //!
-//! Nothing here does I/O, reads a clock, or waits: every stage of the program may
-//! import this module, and it imports none of them. Times are milliseconds since
-//! 1970 in UTC ([`Millis`]), sizes are bytes.
+//! Nothing here does I/O, reads a clock or blocks. Every module may import this one, and it imports
+//! none of them. Times are milliseconds since the Unix epoch ([`Millis`]) and sizes are bytes.
 
-pub mod amount;
+pub mod humanize;
 pub mod attempt;
-pub mod brake;
-pub mod chance;
+pub mod circuit_breaker;
+pub mod rng;
 pub mod checksum;
 pub mod contents;
 pub mod cron;
@@ -16,7 +15,7 @@ pub mod fleet;
 pub mod forecast;
 pub mod goal;
 pub mod grant;
-pub mod happening;
+pub mod event;
 pub mod hidden_refs;
 pub mod hmac;
 pub mod id;
@@ -28,9 +27,10 @@ pub mod refname;
 pub mod token;
 pub mod wire;
 
-/// A moment or a length of time, in milliseconds. Moments count from 1970-01-01 UTC.
+/// A timestamp or a duration in milliseconds. Timestamps count from the Unix epoch.
 pub type Millis = i64;
 
-/// The longest lease of an attempt or a push. One that ends later than so long from now was given before the database's clock
-/// went back: whoever had it may be dead, and nobody would take over until the clock has caught up.
-pub const LONGEST_LEASE: Millis = 600_000;
+/// Maximum lease duration of an attempt or a push. A lease that expires further in the future was
+/// granted before the database clock stepped backwards. Its holder may be dead, and honouring it
+/// would block takeover until the clock catches up.
+pub const MAX_LEASE_DURATION: Millis = 600_000;

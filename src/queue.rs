@@ -1,25 +1,26 @@
-//! The queue: reminders, and an apalis backend of ours over the attempts table.
+//! The work queue: notifications, and a custom apalis backend over the attempts table.
 //!
-//! SQL holds every attempt; the queue holds nothing that cannot be lost. A reminder says
-//! "look", never what to do: workers then claim the best by priority, and they sweep SQL
-//! every few seconds anyway. So a reminder that is lost, doubled or late does no harm.
-//! No other module names apalis's types or Redis's, and none of apalis's retries, schedules,
-//! heartbeats or acknowledgements is used: those are ours, in SQL. Redis carries reminders
-//! and nudges between processes; without it they are found by looking, later.
+//! The database stores every attempt, so the queue holds nothing that must survive. A notification
+//! only wakes workers, which then claim attempts by priority. Workers also poll the database every
+//! few seconds, so lost, duplicate or late notifications are harmless.
+//!
+//! No other module uses apalis or Redis types. Retries, schedules, heartbeats and acknowledgements
+//! are implemented in SQL instead of by apalis. Redis carries notifications and triggers between
+//! processes. Without it, polling finds the same work later.
 
 mod backend;
 mod feeder;
-mod nudge;
-mod over_redis;
-mod post;
-mod reminders;
+mod trigger;
+mod redis_transport;
+mod outbox;
+mod notifications;
 mod run;
 
 #[cfg(test)]
 mod tests;
 
-pub use nudge::{Nudge, Wanted};
-pub use over_redis::{Redis, RedisProblem, RedisSettings};
-pub use post::{Carried, Carrier, Post};
-pub use reminders::{Listener, Reminders};
-pub use run::{Handler, Workers, run};
+pub use trigger::{ReconcileTrigger, EvaluationRequest};
+pub use redis_transport::{RedisTransport, RedisTransportError, RedisSettings};
+pub use outbox::{DeliveryCounts, TransportStatus, Outbox};
+pub use notifications::{NotificationListener, AttemptNotifier};
+pub use run::{AttemptHandler, WorkerPoolConfig, run};

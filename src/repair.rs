@@ -1,18 +1,18 @@
-//! Repairs: parse a repair file; placement, source, plan. Pure but for reading the files.
+//! Repair definitions, replica placement and planning. The only I/O is reading repair files.
 //!
-//! A repair does one next safe action and ends; the goal looks again. Planning turns
-//! a finding and a view of the fleet into a [`Plan`](crate::model::attempt::Plan)
-//! without open choices, or says why there is none. Time and chance are arguments.
-//! This module knows nothing of goals, SQL or agents.
+//! A repair performs one safe step and ends, and then the goal is evaluated again. Planning turns a
+//! finding and a fleet snapshot into a fully specified
+//! [`QueryPlan`](crate::model::attempt::QueryPlan) or a deferral. Time and random seeds are
+//! arguments. This module does not depend on goals, the database or agents.
 
-pub mod current;
+pub mod registry;
 pub mod feasibility;
 pub mod file;
 pub mod library;
 pub mod limits;
 pub mod placement;
 pub mod plan;
-pub mod pressure;
+pub mod in_flight;
 pub mod safety;
 pub mod units;
 pub mod view;
@@ -20,6 +20,6 @@ pub mod view;
 #[cfg(test)]
 pub mod testing;
 
-pub use current::Current;
+pub use registry::RepairRegistry;
 pub use file::Repair;
-pub use library::Repairs;
+pub use library::RepairSet;

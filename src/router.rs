@@ -1,132 +1,134 @@
-//! The program that takes Git clients' requests and picks fileservers: a read goes to one good copy, and to the
-//! next one where that fails.
+//! The router, which serves Git clients and selects fileservers. A read goes to one healthy replica
+//! and fails over to the next.
 //!
-//! It keeps nothing: what it knows is SQL's, asked for each request, or what its own traffic taught it of fileservers.
-//! Any number may run. It repairs nothing, and what it saw is an observation, never a verdict.
+//! Routers are stateless, so any number may run. Routes come from the database on each request, and
+//! fileserver health from the router's own traffic. A router performs no repairs. It reports
+//! observations, and controllers decide fleet health.
 
 pub mod authorize;
-pub mod choose;
+pub mod balancer;
 pub mod create;
 pub mod detector;
 pub mod diagnosis;
-pub mod hold;
+pub mod response_buffer;
 pub mod http;
-pub mod names;
+pub mod route_cache;
 pub mod push;
 pub mod reads;
 pub mod replay;
-pub mod views;
+pub mod health_tracker;
 
 use crate::database::Database;
-use crate::fleet::Agents;
-use crate::model::chance::Chance;
+use crate::fleet::AgentClient;
+use crate::model::rng::Rng;
 use crate::model::hidden_refs::HiddenRefs;
-use crate::model::wire::read::Filter;
+use crate::model::wire::read::CloneFilter;
 use crate::shutdown::Shutdown;
 use crate::telemetry::metrics::router::RouterMetrics;
-use crate::tls::Certificate;
+use crate::tls::ServerCertificate;
 use authorize::Authorizer;
-use create::Creator;
-use names::Names;
-use reads::Reads;
+use create::RepositoryCreator;
+use route_cache::RouteCache;
+use reads::ReadRouter;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
-use views::Views;
+use health_tracker::HealthTracker;
 
-/// Bounds and habits of one router.
+/// Router configuration.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    /// Its name among the fleet's parts.
+pub struct RouterSettings {
+    /// The router's component name.
     pub name: String,
-    /// The rack that it stands in; empty: none.
+    /// The router's rack, or empty if it has none.
     pub rack: String,
-    /// Requests at a time.
-    pub requests: usize,
-    /// Longest time to the first byte of a read.
+    /// Maximum number of concurrent requests.
+    pub max_concurrent_requests: usize,
+    /// Maximum time to the first byte of a read.
     pub deadline: Duration,
-    /// Longest time of one try while there are others.
-    pub patience: Duration,
-    /// Load average, in thousandths, from which a fileserver comes last.
-    pub overload: i64,
+    /// Timeout for one replica while others remain to be tried.
+    pub per_try_timeout: Duration,
+    /// Load average, in thousandths, at which a fileserver is tried last.
+    pub max_load_average: i64,
     /// How long a client may pause while uploading a push.
-    pub gone_after: Duration,
-    /// How long reads go on without SQL.
-    pub sql_away: Duration,
-    /// Repositories whose rows are remembered for that.
-    pub remembered: usize,
-    /// Filters that partial clones may ask for.
-    pub filters: Vec<Filter>,
+    pub upload_idle_timeout: Duration,
+    /// How long reads may use cached routes while the database is down.
+    pub route_cache_max_stale: Duration,
+    /// Maximum number of cached routes.
+    pub route_cache_capacity: usize,
+    /// Filters allowed in partial clones.
+    pub filters: Vec<CloneFilter>,
     /// Refs hidden from Git clients.
     pub hidden_refs: HiddenRefs,
     /// How long a client may accept no response data before it is disconnected.
     pub send_timeout: Duration,
-    /// Copies of a repository that its first push makes; 0: none is made so.
-    pub creates: u32,
-    /// Percent of a disk that new copies may fill.
+    /// Replication factor of a repository created by its first push. 0 disables auto-creation.
+    pub auto_create_replicas: u32,
+    /// Maximum disk utilization for new replicas, in percent.
     pub fill_limit: i64,
 }
 
-/// What a router is made of.
+/// The router's configuration and dependencies.
 pub struct Router {
-    /// Bounds and habits.
-    pub settings: Settings,
-    /// The fleet's memory.
+    /// Router configuration.
+    pub settings: RouterSettings,
+    /// The metadata database.
     pub database: Database,
-    /// Calls agents in the router's name.
-    pub agents: Agents,
-    /// Who may.
+    /// Agent client with the router's credentials.
+    pub agents: AgentClient,
+    /// Authorizes client requests.
     pub authorizer: Authorizer,
-    /// How it takes pushes.
-    pub pushing: Arc<push::Pushing>,
-    /// What it counts.
+    /// Coordinates pushes.
+    pub push_coordinator: Arc<push::PushCoordinator>,
+    /// Router metrics.
     pub metrics: Arc<RouterMetrics>,
-    /// Spreads equals.
-    pub chance: Arc<Chance>,
-    /// What it shows to clients, who speak TLS then.
-    pub certificate: Option<Arc<Certificate>>,
+    /// Source of jitter and tie-breaking.
+    pub rng: Arc<Rng>,
+    /// TLS certificate for client connections, if TLS is enabled.
+    pub certificate: Option<Arc<ServerCertificate>>,
 }
 
 impl Router {
-    /// Starts to serve, to look after fileservers that are offline, and to tell what it saw. What is
-    /// returned knows whether reads go on while SQL is away.
-    pub fn start(self, shutdown: &Shutdown, listener: TcpListener) -> Arc<Names> {
-        let Self { settings, database, agents, authorizer, pushing, metrics, chance, certificate } = self;
+    /// Starts the HTTP server, heartbeats for offline fileservers and observation reporting.
+    /// Returns the route cache, which reports whether reads are possible while the database is
+    /// down.
+    pub fn start(self, shutdown: &Shutdown, listener: TcpListener) -> Arc<RouteCache> {
+        let Self { settings, database, agents, authorizer, push_coordinator, metrics, rng, certificate } = self;
         let settings = Arc::new(settings);
-        let views = Arc::new(Views::new(agents.clone(), Arc::clone(&metrics)));
-        let names = Arc::new(Names::new(database.clone(), &settings, Arc::clone(&metrics)));
-        // There is one router to it: nobody else has set them.
-        let _ = pushing.names.set(Arc::clone(&names));
-        let _ = pushing.views.set(Arc::clone(&views));
+        let health_tracker = Arc::new(HealthTracker::new(agents.clone(), Arc::clone(&metrics)));
+        let route_cache = Arc::new(RouteCache::new(database.clone(), &settings, Arc::clone(&metrics)));
+        // A push coordinator belongs to one router, so these cells are still empty.
+        let _ = push_coordinator.route_cache.set(Arc::clone(&route_cache));
+        let _ = push_coordinator.health_tracker.set(Arc::clone(&health_tracker));
         let authorizer = Arc::new(authorizer);
-        let creator = Creator {
+        let creator = RepositoryCreator {
             database: database.clone(),
             agents: agents.clone(),
-            copies: settings.creates,
+            replication_factor: settings.auto_create_replicas,
             fill_limit: settings.fill_limit,
-            chance: Arc::clone(&chance),
+            rng: Arc::clone(&rng),
         };
-        let reads = Arc::new(Reads {
+        let reads = Arc::new(ReadRouter {
             suspects: Arc::new(diagnosis::SuspectReplicas::new(agents.clone(), shutdown.clone())),
             settings: Arc::clone(&settings),
             agents,
-            views: Arc::clone(&views),
-            names: Arc::clone(&names),
+            health_tracker: Arc::clone(&health_tracker),
+            route_cache: Arc::clone(&route_cache),
             metrics: Arc::clone(&metrics),
-            chance: Arc::clone(&chance),
+            rng: Arc::clone(&rng),
         });
-        let beaten = Arc::clone(&views);
-        shutdown.spawn("heartbeat", move |stop| views::beat(Arc::clone(&beaten), Arc::clone(&chance), stop));
+        let heartbeat_tracker = Arc::clone(&health_tracker);
+        shutdown.spawn("heartbeat", move |stop| health_tracker::run_heartbeats(Arc::clone(&heartbeat_tracker), Arc::clone(&rng), stop));
         let (name, rack) = (settings.name.clone(), settings.rack.clone());
         shutdown.spawn("report", move |stop| {
-            views::report(Arc::clone(&views), database.clone(), name.clone(), rack.clone(), stop)
+            health_tracker::run_reporter(Arc::clone(&health_tracker), database.clone(), name.clone(), rack.clone(), stop)
         });
-        let watched = Arc::clone(&authorizer);
-        shutdown.spawn("tokens", move |stop| authorize::watch(Arc::clone(&watched), stop));
-        let front =
-            http::Front::new(&settings, Arc::clone(&names), authorizer, creator, reads, pushing, metrics);
-        shutdown.spawn_once(http::serve(listener, certificate, front, shutdown.clone()));
-        names
+        let watched_authorizer = Arc::clone(&authorizer);
+        shutdown.spawn("tokens", move |stop| authorize::watch(Arc::clone(&watched_authorizer), stop));
+        let frontend =
+            http::HttpFrontend::new(&settings, Arc::clone(&route_cache), authorizer, creator, reads, push_coordinator, metrics);
+        shutdown.spawn_once(http::serve(listener, certificate, frontend, shutdown.clone()));
+        route_cache
     }
 }
 

@@ -1,21 +1,22 @@
-//! Settling: deciding a push whose router is gone. Shared by routers, who meet its row, and workers, whose goal finds it.
+//! Recovers in-doubt pushes whose router is gone. Used by routers that find one in the write queue
+//! and by workers.
 //!
-//! First the row is taken over, so that its old router can close nothing and acknowledge nothing. Then every copy that
-//! can be reached is fenced: what it tells behind the fence is final. What that means is decided by
-//! [`push::settle`](crate::model::push::settle); here it is only done. Once a quorum is equal, the others are waited for
-//! only a while: one that hangs keeps nobody from pushing. Nothing is done twice that matters: whoever breaks off leaves
-//! a row that the next one takes over.
+//! Recovery first takes over the push row, so that the old router can no longer close or
+//! acknowledge it. It then fences every reachable replica, which makes their state final.
+//! [`push::settle`](crate::model::push::settle) decides the outcome, and this module applies it.
+//! Once a quorum matches, the rest get only limited time, so a hung replica does not block pushes.
+//! Recovery is idempotent: if it is interrupted, the next caller takes over the row.
 
-use crate::database::pushes::{Place, TakenOver};
+use crate::database::pushes::{PushReplica, ClaimedPush};
 use crate::database::{self, Database, DatabaseError, pushes};
-use crate::fleet::{Agents, CallError, Watch};
+use crate::fleet::{AgentClient, CallError, CallControl};
 use crate::model::Millis;
 use crate::model::fleet::{ReplicaState, quorum};
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::push::{Fenced, Open, Settled, Unsettled, settle as decide};
+use crate::model::push::{FencedVoter, InDoubtPush, RecoveryDecision, UnrecoverableReason, decide_recovery as decide};
 use crate::model::wire::push::FenceRequest;
-use crate::model::wire::{Identity, Progress, RefusalCode, ResyncRequest};
+use crate::model::wire::{ReplicaIdentity, OperationProgress, RpcErrorCode, ResyncRequest};
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
 use std::time::Duration;
@@ -23,259 +24,263 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 mod adopt;
-mod moving;
-mod patience;
+mod progress;
+mod straggler;
 
-pub use adopt::{Adopted, adopt};
-use patience::Patience;
+pub use adopt::{AdoptionOutcome, adopt};
+use straggler::StragglerWait;
 
-/// How often a push is taken over again in one go, because agents have seen higher epochs.
-const ROUNDS: usize = 3;
+/// Maximum takeovers in one recovery when agents have seen higher epochs.
+const MAX_ROUNDS: usize = 3;
 
-/// How settling is done.
+/// Timeouts for push recovery.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
-    /// How long the row is the settler's without a renewal.
+pub struct RecoveryTimeouts {
+    /// Lease duration of the push row during recovery.
     pub lease: Duration,
-    /// How long a voter may take to end what runs, and to tell its checksum.
+    /// Timeout for a voter to stop running pushes and report its checksum.
     pub fence: Duration,
-    /// How long the rest is waited for once a quorum has told the same, and that decides the push.
-    pub patience: Duration,
-    /// Longest silence of a voter that is brought to the others, and how long it is waited for once a quorum is equal.
-    pub quiet: Duration,
-    /// How long nothing may move at a voter that is brought to the others, though it speaks: then it is left out. None:
-    /// whoever is told of what moves sees to it.
-    pub standstill: Option<Duration>,
+    /// How long to wait for the remaining replicas after a matching quorum has decided the push.
+    pub straggler: Duration,
+    /// Idle timeout for a voter that is catching up. Also how long to wait for it once a quorum
+    /// matches.
+    pub idle: Duration,
+    /// How long a responsive voter may make no catch-up progress before it is left out. With
+    /// `None`, the receiver of the progress reports enforces this.
+    pub stall: Option<Duration>,
 }
 
-impl Default for Bounds {
+impl Default for RecoveryTimeouts {
     fn default() -> Self {
         Self {
             lease: Duration::from_secs(20),
             fence: Duration::from_secs(30),
-            patience: Duration::from_secs(2),
-            quiet: Duration::from_secs(15),
-            standstill: None,
+            straggler: Duration::from_secs(2),
+            idle: Duration::from_secs(15),
+            stall: None,
         }
     }
 }
 
-/// Who settles, and with what.
+/// Recovers in-doubt pushes.
 #[derive(Debug, Clone, Copy)]
-pub struct Settler<'a> {
-    /// Where pushes are.
+pub struct PushRecovery<'a> {
+    /// The metadata database.
     pub database: &'a Database,
-    /// Whom it calls.
-    pub agents: &'a Agents,
-    /// Its name, for the row.
-    pub by: &'a str,
-    /// How.
-    pub bounds: Bounds,
-    /// Told of what moves, where somebody takes silence for a standstill.
-    pub progress: Option<&'a watch::Sender<Option<Progress>>>,
+    /// Agent client.
+    pub agents: &'a AgentClient,
+    /// The name recorded in the push row.
+    pub owner: &'a str,
+    /// Timeouts.
+    pub timeouts: RecoveryTimeouts,
+    /// Receives progress updates, for callers that detect stalls.
+    pub progress: Option<&'a watch::Sender<Option<OperationProgress>>>,
 }
 
-/// What came of it.
+/// The outcome of a recovery.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Ended {
-    /// No push is open whose lease is over, or somebody else has taken it over.
-    Nothing,
-    /// It stands.
+pub enum RecoveryOutcome {
+    /// No open push has an expired lease, or another process took it over.
+    NothingToDo,
+    /// The push was committed.
     Committed,
-    /// It does not.
+    /// The push was aborted.
     Aborted,
-    /// Not yet: too few copies answer, in words for people.
-    Waits(String),
-    /// No rule decides it, in words for people.
-    Person(String),
+    /// Too few replicas responded. Contains a human-readable reason.
+    Pending(String),
+    /// An operator must decide. Contains a human-readable reason.
+    NeedsOperator(String),
 }
 
-impl Settler<'_> {
-    /// Settles the open push of a repository if its lease is over, or if it is `own` (number and epoch).
+impl PushRecovery<'_> {
+    /// Recovers a repository's open push if its lease has expired or it matches `own`, an ID and
+    /// epoch.
     ///
     /// # Errors
-    /// When the engine fails; agents that fail are not errors.
-    pub async fn settle(&self, id: RepositoryId, own: Option<(i64, i64)>) -> database::Result<Ended> {
+    /// Fails on database errors. Agent failures are reported in the outcome.
+    pub async fn recover(&self, id: RepositoryId, own: Option<(i64, i64)>) -> database::Result<RecoveryOutcome> {
         let mut own = own;
-        for _ in 0..ROUNDS {
-            let Some(taken) = pushes::take_over(self.database, id, self.by, own, self.lease()).await? else {
-                return Ok(Ended::Nothing);
+        for _ in 0..MAX_ROUNDS {
+            let Some(takeover) = pushes::take_over(self.database, id, self.owner, own, self.lease()).await? else {
+                return Ok(RecoveryOutcome::NothingToDo);
             };
-            let span = tracing::info_span!("push.settle", repository.id = %id, push.id = taken.closing.id);
-            let work = tracing::Instrument::instrument(self.decided(&taken), span);
-            let ended = tokio::select! {
-                ended = work => ended?,
-                () = self.keep(&taken) => Some(Ended::Nothing),
+            let span = tracing::info_span!("push.settle", repository.id = %id, push.id = takeover.handle.id);
+            let work = tracing::Instrument::instrument(self.decide_and_apply(&takeover), span);
+            let outcome = tokio::select! {
+                outcome = work => outcome?,
+                () = self.renew_lease(&takeover) => Some(RecoveryOutcome::NothingToDo),
             };
-            match ended {
-                Some(ended) => return Ok(ended),
-                // Once more, under an epoch above those that agents have seen.
-                None => own = Some((taken.closing.id, taken.closing.epoch)),
+            match outcome {
+                Some(outcome) => return Ok(outcome),
+                // Retry with an epoch above those that the agents have seen.
+                None => own = Some((takeover.handle.id, takeover.handle.epoch)),
             }
         }
-        Ok(Ended::Waits("agents go on to see higher epochs than the database gives".to_owned()))
+        Ok(RecoveryOutcome::Pending("agents keep reporting higher epochs than the database has issued".to_owned()))
     }
 
     fn lease(&self) -> Millis {
-        Millis::try_from(self.bounds.lease.as_millis()).unwrap_or(Millis::MAX)
+        Millis::try_from(self.timeouts.lease.as_millis()).unwrap_or(Millis::MAX)
     }
 
-    /// Renews the row's lease; ends when another has it.
-    async fn keep(&self, taken: &TakenOver) {
+    /// Renews the lease. Returns when another process has taken over the push.
+    async fn renew_lease(&self, takeover: &ClaimedPush) {
         loop {
-            tokio::time::sleep(self.bounds.lease / 3).await;
-            let (id, epoch) = (taken.closing.id, taken.closing.epoch);
+            tokio::time::sleep(self.timeouts.lease / 3).await;
+            let (id, epoch) = (takeover.handle.id, takeover.handle.epoch);
             if matches!(pushes::renew(self.database, id, epoch, self.lease()).await, Ok(false)) {
                 return;
             }
         }
     }
 
-    /// None: agents have seen higher epochs than the database gave, which gives higher ones from now on.
-    async fn decided(&self, taken: &TakenOver) -> database::Result<Option<Ended>> {
-        let Some(base) = taken.repository.checksum else {
-            return self.person(taken, "the database holds no definitive checksum").await.map(Some);
+    /// Fences the replicas and applies the decision. Returns `None` if agents had higher epochs, in
+    /// which case the database's epoch has been raised.
+    async fn decide_and_apply(&self, takeover: &ClaimedPush) -> database::Result<Option<RecoveryOutcome>> {
+        let Some(base) = takeover.repository.checksum else {
+            return self.escalate(takeover, "the database has no authoritative checksum").await.map(Some);
         };
-        let (seats, base_version) = (taken.repository.seats, taken.closing.base_version);
-        let open = Open { base_version, base, new: taken.new, seats };
-        let (fenced, ahead) = self.fence(taken, &open).await;
-        if self.catch_up(taken.repository.id, ahead).await? {
+        let (voter_count, base_version) = (takeover.repository.voter_count, takeover.handle.base_version);
+        let open = InDoubtPush { base_version, base, new: takeover.new, voter_count };
+        let (fenced, ahead) = self.fence(takeover, &open).await;
+        if self.sync_push_epoch(takeover.repository.id, ahead).await? {
             return Ok(None);
         }
-        let told = Told { taken, open: &open, fenced: &fenced };
-        let ended = match decide(&taken.voters, &fenced, &open) {
-            Settled::Wait => Ended::Waits(told.reached()),
-            Settled::Person(why) => self.person(taken, &words(&why, &taken.places)).await?,
-            Settled::Aborted { equal, .. } => {
-                let equal = told.with_followers(equal, &open.base);
-                self.close(taken, false, &equal).await?
+        let responses = FenceResponses { takeover, open: &open, fenced: &fenced };
+        let outcome = match decide(&takeover.voters, &fenced, &open) {
+            RecoveryDecision::Wait => RecoveryOutcome::Pending(responses.reachable_voters()),
+            RecoveryDecision::NeedsOperator(reason) => self.escalate(takeover, &describe_unrecoverable(&reason, &takeover.replicas)).await?,
+            RecoveryDecision::Aborted { in_sync, .. } => {
+                let in_sync = responses.with_followers(in_sync, &open.base);
+                self.close(takeover, false, &in_sync).await?
             }
-            Settled::Committed { bring, equal, .. } => self.commit(&told, &bring, equal).await?,
+            RecoveryDecision::Committed { lagging, in_sync, .. } => self.commit(&responses, &lagging, in_sync).await?,
         };
-        Ok(Some(ended))
+        Ok(Some(outcome))
     }
 
-    /// Where agents have seen a higher epoch: whether it is above what the database gave, which then went back.
-    async fn catch_up(&self, id: RepositoryId, ahead: Vec<&End>) -> database::Result<bool> {
-        let asks = ahead.into_iter().map(|end| self.agents.epochs(end, id));
-        let seen = join_all(asks).await.into_iter().filter_map(Result::ok).map(|seen| seen.push).max();
-        let raised = match seen {
-            Some(seen) => pushes::catch_up(self.database, id, seen).await?,
+    /// Raises the database's push epoch to the highest one that these agents have seen. Returns
+    /// whether it was behind, which means that it was rolled back.
+    async fn sync_push_epoch(&self, id: RepositoryId, ahead: Vec<&Endpoint>) -> database::Result<bool> {
+        let requests = ahead.into_iter().map(|endpoint| self.agents.epochs(endpoint, id));
+        let highest = join_all(requests).await.into_iter().filter_map(Result::ok).map(|highest| highest.push).max();
+        let raised = match highest {
+            Some(highest) => pushes::advance_epoch(self.database, id, highest).await?,
             None => false,
         };
         if raised {
             tracing::warn!(
                 repository.id = id.0,
-                "agents have seen higher push epochs than the database gave: it went back"
+                "agents have higher push epochs than the database; the database was rolled back"
             );
         }
         Ok(raised)
     }
 
-    /// Fences every copy that reads: voters, and those that follow, who may have the commands too. Who has seen a
-    /// higher epoch stands apart.
-    async fn fence<'t>(&self, taken: &'t TakenOver, open: &Open) -> (Vec<Fenced>, Vec<&'t End>) {
-        let reads = |place: &&Place| matches!(place.state, ReplicaState::Live | ReplicaState::Leaving);
-        // An offline fileserver is asked too: what was last seen of it may be over.
-        let asks = taken.places.iter().filter(reads).filter(|place| !place.empty).map(|place| async move {
-            let ask = FenceRequest { epoch: taken.fence() };
-            let (to, id) = (&place.end, taken.repository.id);
-            let call = self.agents.fence(to, id, taken.closing.epoch, &ask, self.bounds.fence).await;
-            let (voter, nothing) = (place.id, Fenced { voter: place.id, checksum: None, journal_version: 0 });
+    /// Fences every readable replica, including followers, which may also have the push. Agents
+    /// that have seen a higher epoch are returned separately.
+    async fn fence<'t>(&self, takeover: &'t ClaimedPush, open: &InDoubtPush) -> (Vec<FencedVoter>, Vec<&'t Endpoint>) {
+        let is_readable = |replica: &&PushReplica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving);
+        // Include offline fileservers, because their recorded health may be out of date.
+        let requests = takeover.replicas.iter().filter(is_readable).filter(|replica| !replica.root_replaced).map(|replica| async move {
+            let request = FenceRequest { epoch: takeover.fence_epoch() };
+            let (to, id) = (&replica.endpoint, takeover.repository.id);
+            let call = self.agents.fence(to, id, takeover.handle.epoch, &request, self.timeouts.fence).await;
+            let (voter, unusable) = (replica.id, FencedVoter { voter: replica.id, checksum: None, journal_version: 0 });
             match call {
-                Ok(told) => {
-                    let (checksum, journal_version) = (Some(told.checksum), told.journal_version);
-                    (Some(Fenced { voter, checksum, journal_version }), None)
+                Ok(response) => {
+                    let (checksum, journal_version) = (Some(response.checksum), response.journal_version);
+                    (Some(FencedVoter { voter, checksum, journal_version }), None)
                 }
-                Err(error) if is_bad(&error) => (Some(nothing), None),
+                Err(error) if is_corrupt_or_missing(&error) => (Some(unusable), None),
                 Err(error) => {
-                    let ahead = is_ahead(&error).then_some(&place.end);
+                    let ahead = is_stale_epoch(&error).then_some(&replica.endpoint);
                     let error = &error as &dyn std::error::Error;
-                    tracing::info!(error, fileserver.name = place.end.name, "a copy could not be fenced");
+                    tracing::info!(error, fileserver.name = replica.endpoint.name, "cannot fence replica");
                     (None, ahead)
                 }
             }
         });
-        let mut asks: FuturesUnordered<_> = asks.collect();
-        let mut patience = Patience::new(self.bounds.patience);
-        let (mut fenced, mut ahead): (Vec<Fenced>, Vec<&End>) = (Vec::new(), Vec::new());
-        while let Some((told, above)) = patience.next(&mut asks, is_decided(taken, &fenced, open)).await {
-            fenced.extend(told);
-            ahead.extend(above);
+        let mut requests: FuturesUnordered<_> = requests.collect();
+        let mut straggler_wait = StragglerWait::new(self.timeouts.straggler);
+        let (mut fenced, mut ahead): (Vec<FencedVoter>, Vec<&Endpoint>) = (Vec::new(), Vec::new());
+        while let Some((response, higher_epoch)) = straggler_wait.next(&mut requests, is_decided(takeover, &fenced, open)).await {
+            fenced.extend(response);
+            ahead.extend(higher_epoch);
         }
         (fenced, ahead)
     }
 
-    /// Brings the others to what those have that have it; it stands once a quorum is equal.
+    /// Catches up lagging voters from one that has the push, and commits once a quorum matches.
     async fn commit(
         &self,
-        told: &Told<'_>,
-        bring: &[FileserverId],
-        mut equal: Vec<FileserverId>,
-    ) -> database::Result<Ended> {
-        let taken = told.taken;
-        let needed = quorum(taken.repository.seats) as usize;
-        let source = equal.iter().find_map(|id| end_of(&taken.places, *id)).cloned();
+        responses: &FenceResponses<'_>,
+        lagging: &[FileserverId],
+        mut in_sync: Vec<FileserverId>,
+    ) -> database::Result<RecoveryOutcome> {
+        let takeover = responses.takeover;
+        let needed = quorum(takeover.repository.voter_count) as usize;
+        let source = in_sync.iter().find_map(|id| endpoint_of(&takeover.replicas, *id)).cloned();
         if let Some(source) = source {
-            let mut brings: FuturesUnordered<_> =
-                bring.iter().map(|id| self.bring(taken, &source, *id)).collect();
-            let mut patience = Patience::new(self.bounds.quiet);
-            while let Some(brought) = patience.next(&mut brings, equal.len() >= needed).await {
-                equal.extend(brought);
+            let mut catch_ups: FuturesUnordered<_> =
+                lagging.iter().map(|id| self.catch_up_replica(takeover, &source, *id)).collect();
+            let mut straggler_wait = StragglerWait::new(self.timeouts.idle);
+            while let Some(caught_up) = straggler_wait.next(&mut catch_ups, in_sync.len() >= needed).await {
+                in_sync.extend(caught_up);
             }
         }
-        if equal.len() < needed {
-            let have = equal.len();
-            return Ok(Ended::Waits(format!(
-                "the push is on {have} of the {needed} copies that it needs, and no other can be brought to it now"
+        if in_sync.len() < needed {
+            let have = in_sync.len();
+            return Ok(RecoveryOutcome::Pending(format!(
+                "the push is on {have} of the {needed} replicas required, and no other replica can catch up now"
             )));
         }
-        let equal = told.with_followers(equal, &told.open.new);
-        self.close(taken, true, &equal).await
+        let in_sync = responses.with_followers(in_sync, &responses.open.new);
+        self.close(takeover, true, &in_sync).await
     }
 
-    async fn bring(&self, taken: &TakenOver, source: &End, id: FileserverId) -> Option<FileserverId> {
-        let to = end_of(&taken.places, id)?;
-        let (repository, closing) = (&taken.repository, taken.closing);
-        let ask = ResyncRequest {
-            identity: Identity {
+    async fn catch_up_replica(&self, takeover: &ClaimedPush, source: &Endpoint, id: FileserverId) -> Option<FileserverId> {
+        let to = endpoint_of(&takeover.replicas, id)?;
+        let (repository, closing) = (&takeover.repository, takeover.handle);
+        let request = ResyncRequest {
+            identity: ReplicaIdentity {
                 repository: repository.id,
                 name: repository.name.clone(),
                 object_format: repository.object_format,
-                wanted: repository.wanted,
+                replication_factor: repository.replication_factor,
                 version: closing.base_version + 1,
             },
-            fence: Some(taken.fence()),
+            fence: Some(takeover.fence_epoch()),
             bytes_per_second: 0,
             rebuild: false,
             incremental: false,
         };
-        let (progress, told) = watch::channel(None);
-        let watch = Watch { cancel: CancellationToken::new(), quiet: self.bounds.quiet, progress };
-        // The watch goes with the call: then nothing more is passed on.
+        let (progress, progress_rx) = watch::channel(None);
+        let watch = CallControl { cancel: CancellationToken::new(), idle_timeout: self.timeouts.idle, progress };
+        // Move the watch into the call, so that progress forwarding ends with it.
         let call =
-            async move { self.agents.bring(to, source, repository.id, closing.epoch, &ask, &watch).await };
-        let stands_still = moving::standstill(told.clone(), self.bounds.standstill);
-        let work = async { tokio::join!(call, moving::pass_on(told, self.progress)) };
-        let brought = tokio::select! {
+            async move { self.agents.catch_up(to, source, repository.id, closing.epoch, &request, &watch).await };
+        let stalled = progress::wait_for_stall(progress_rx.clone(), self.timeouts.stall);
+        let work = async { tokio::join!(call, progress::forward_progress(progress_rx, self.progress)) };
+        let caught_up = tokio::select! {
             biased;
-            (brought, ()) = work => brought,
-            () = stands_still => {
+            (caught_up, ()) = work => caught_up,
+            () = stalled => {
                 tracing::warn!(
                     fileserver.name = to.name,
-                    "nothing moves at a copy that is brought to a push that stands: it is left out"
+                    "replica stalled while catching up to a committed push; leaving it out"
                 );
                 return None;
             }
         };
-        match brought {
-            Ok(answer) => (answer.checksum == taken.new).then_some(id),
+        match caught_up {
+            Ok(response) => (response.checksum == takeover.new).then_some(id),
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
                 tracing::warn!(
                     error,
                     fileserver.name = to.name,
-                    "a copy could not be brought to a push that stands"
+                    "replica cannot catch up to a committed push"
                 );
                 None
             }
@@ -284,88 +289,90 @@ impl Settler<'_> {
 
     async fn close(
         &self,
-        taken: &TakenOver,
-        stands: bool,
-        equal: &[FileserverId],
-    ) -> database::Result<Ended> {
-        let checksum = if stands { Some(taken.new) } else { taken.repository.checksum };
+        takeover: &ClaimedPush,
+        committed: bool,
+        in_sync: &[FileserverId],
+    ) -> database::Result<RecoveryOutcome> {
+        let checksum = if committed { Some(takeover.new) } else { takeover.repository.checksum };
         let checksum =
-            checksum.ok_or_else(|| DatabaseError::Unreadable("no definitive checksum".to_owned()))?;
+            checksum.ok_or_else(|| DatabaseError::InvalidData("no authoritative checksum".to_owned()))?;
         let closed =
-            pushes::close_settled(self.database, taken.closing, stands, &checksum, equal, self.by).await?;
+            pushes::close_recovered(self.database, takeover.handle, committed, &checksum, in_sync, self.owner).await?;
         if !closed {
-            return Ok(Ended::Nothing);
+            return Ok(RecoveryOutcome::NothingToDo);
         }
-        tracing::info!(stands, copies = equal.len(), "a push whose router was gone is settled");
-        Ok(if stands { Ended::Committed } else { Ended::Aborted })
+        tracing::info!(committed, copies = in_sync.len(), "in-doubt push recovered");
+        Ok(if committed { RecoveryOutcome::Committed } else { RecoveryOutcome::Aborted })
     }
 
-    async fn person(&self, taken: &TakenOver, why: &str) -> database::Result<Ended> {
-        pushes::undecided(self.database, taken.closing, why).await?;
-        Ok(Ended::Person(why.to_owned()))
+    async fn escalate(&self, takeover: &ClaimedPush, reason: &str) -> database::Result<RecoveryOutcome> {
+        pushes::mark_undecided(self.database, takeover.handle, reason).await?;
+        Ok(RecoveryOutcome::NeedsOperator(reason.to_owned()))
     }
 }
 
-/// What copies told of one push.
-struct Told<'a> {
-    taken: &'a TakenOver,
-    open: &'a Open,
-    fenced: &'a [Fenced],
+/// The replicas' fence responses for one push.
+struct FenceResponses<'a> {
+    takeover: &'a ClaimedPush,
+    open: &'a InDoubtPush,
+    fenced: &'a [FencedVoter],
 }
 
-impl Told<'_> {
-    /// Those that do not vote and have this too: they stay in sync, and are never counted.
+impl FenceResponses<'_> {
+    /// Adds the followers that have `checksum`. They stay in sync but never count towards the
+    /// quorum.
     fn with_followers(
         &self,
-        mut equal: Vec<FileserverId>,
+        mut in_sync: Vec<FileserverId>,
         checksum: &crate::model::checksum::Checksum,
     ) -> Vec<FileserverId> {
-        let follows = |one: &&Fenced| !self.taken.voters.contains(&one.voter);
-        let has = |one: &&Fenced| one.checksum.as_ref() == Some(checksum);
-        equal.extend(self.fenced.iter().filter(follows).filter(has).map(|one| one.voter));
-        equal
+        let follows = |response: &&FencedVoter| !self.takeover.voters.contains(&response.voter);
+        let matches_checksum = |response: &&FencedVoter| response.checksum.as_ref() == Some(checksum);
+        in_sync.extend(self.fenced.iter().filter(follows).filter(matches_checksum).map(|response| response.voter));
+        in_sync
     }
 
-    fn reached(&self) -> String {
-        let reached = self.fenced.iter().filter(|one| self.taken.voters.contains(&one.voter)).count();
-        let (voters, needed) = (self.taken.voters.len(), quorum(self.open.seats));
-        format!("{reached} of {voters} voters can be reached, {needed} are needed to decide the push")
+    fn reachable_voters(&self) -> String {
+        let reachable_voters = self.fenced.iter().filter(|response| self.takeover.voters.contains(&response.voter)).count();
+        let (voters, needed) = (self.takeover.voters.len(), quorum(self.open.voter_count));
+        format!("{reachable_voters} of {voters} voters are reachable, {needed} are required to recover the push")
     }
 }
 
-/// Whether these answers decide the push, and no copy has to be brought anywhere for it.
-fn is_decided(taken: &TakenOver, fenced: &[Fenced], open: &Open) -> bool {
-    match decide(&taken.voters, fenced, open) {
-        Settled::Committed { equal, .. } | Settled::Aborted { equal, .. } => {
-            equal.len() >= quorum(open.seats) as usize
+/// Returns whether the responses decide the push without any replica having to catch up.
+fn is_decided(takeover: &ClaimedPush, fenced: &[FencedVoter], open: &InDoubtPush) -> bool {
+    match decide(&takeover.voters, fenced, open) {
+        RecoveryDecision::Committed { in_sync, .. } | RecoveryDecision::Aborted { in_sync, .. } => {
+            in_sync.len() >= quorum(open.voter_count) as usize
         }
-        Settled::Wait | Settled::Person(_) => false,
+        RecoveryDecision::Wait | RecoveryDecision::NeedsOperator(_) => false,
     }
 }
 
-fn words(why: &Unsettled, places: &[Place]) -> String {
-    match why {
-        Unsettled::HistoryLost(ahead) => {
+fn describe_unrecoverable(reason: &UnrecoverableReason, replicas: &[PushReplica]) -> String {
+    match reason {
+        UnrecoverableReason::DatabaseBehind(ahead) => {
             let names: Vec<&str> =
-                ahead.iter().filter_map(|id| end_of(places, *id)).map(|end| end.name.as_str()).collect();
-            format!("HISTORY_LOST: {} committed more than the database knows", names.join(", "))
+                ahead.iter().filter_map(|id| endpoint_of(replicas, *id)).map(|endpoint| endpoint.name.as_str()).collect();
+            format!("HISTORY_LOST: the database is behind the replicas on {}", names.join(", "))
         }
-        Unsettled::FewFit { fit, needed } => {
-            format!("{fit} voters have the references from before the push or from after it, {needed} must")
+        UnrecoverableReason::TooFewMatching { matching, needed } => {
+            format!("{matching} voters have the refs from before or after the push, {needed} required")
         }
     }
 }
 
-fn end_of(places: &[Place], id: FileserverId) -> Option<&End> {
-    places.iter().find(|place| place.id == id).map(|place| &place.end)
+fn endpoint_of(replicas: &[PushReplica], id: FileserverId) -> Option<&Endpoint> {
+    replicas.iter().find(|replica| replica.id == id).map(|replica| &replica.endpoint)
 }
 
-/// Whether an answer says that the copy there is damaged or gone, which is an answer.
-fn is_bad(error: &CallError) -> bool {
-    matches!(error, CallError::Refused(refusal) if matches!(refusal.code, RefusalCode::Damaged | RefusalCode::NotFound))
+/// Returns whether the error means that the replica is corrupt or missing, which counts as a
+/// response.
+fn is_corrupt_or_missing(error: &CallError) -> bool {
+    matches!(error, CallError::Rejected(rpc_error) if matches!(rpc_error.code, RpcErrorCode::Corrupt | RpcErrorCode::NotFound))
 }
 
-/// Whether an answer says that a higher epoch was seen there.
-fn is_ahead(error: &CallError) -> bool {
-    matches!(error, CallError::Refused(refusal) if refusal.code == RefusalCode::OldEpoch)
+/// Returns whether the error means that the agent has seen a higher epoch.
+fn is_stale_epoch(error: &CallError) -> bool {
+    matches!(error, CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::StaleEpoch)
 }

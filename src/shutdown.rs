@@ -1,10 +1,10 @@
-//! One token ends every task; tasks that are owned here are waited for, within a deadline.
+//! Graceful shutdown: one token cancels all tasks, and tracked tasks are awaited up to a deadline.
 
-mod looks;
-mod points;
+mod reload;
+mod failpoints;
 
-pub use looks::{look_again, look_now};
-pub use points::reached;
+pub use reload::{wait_for_reload, request_reload};
+pub use failpoints::failpoint;
 
 use futures::FutureExt as _;
 use std::future::Future;
@@ -13,64 +13,65 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What the others needed has nothing of its own to finish: it is waited for so long, and not missed after that.
-const LAST: Duration = Duration::from_secs(1);
-/// Between a loop's panic and its next beginning.
-const REST: Duration = Duration::from_secs(1);
+/// Time allowed for support tasks to stop. They have no work of their own to finish.
+const SUPPORT_TASK_TIMEOUT: Duration = Duration::from_secs(1);
+/// Delay before a loop is restarted after a panic.
+const RESTART_DELAY: Duration = Duration::from_secs(1);
 
-/// The owner of a program's tasks.
+/// Tracks a process's tasks and coordinates their shutdown.
 #[derive(Debug, Clone, Default)]
 pub struct Shutdown {
-    leaving: CancellationToken,
+    draining: CancellationToken,
     token: CancellationToken,
     tasks: TaskTracker,
-    /// Cancelled when those have ended, or had the time to.
-    ended: CancellationToken,
-    last: TaskTracker,
+    /// Cancelled once the regular tasks have finished or timed out.
+    tasks_finished: CancellationToken,
+    support_tasks: TaskTracker,
 }
 
 impl Shutdown {
-    /// A new owner with no task.
+    /// Creates a coordinator with no tasks.
     #[must_use]
     pub fn new() -> Self {
         Self::default()
     }
 
-    /// A new owner whose tasks end with this token, too.
+    /// Creates a coordinator whose tasks are also cancelled by `stop`.
     #[must_use]
-    pub fn under(stop: &CancellationToken) -> Self {
+    pub fn child_of(stop: &CancellationToken) -> Self {
         Self { token: stop.child_token(), ..Self::default() }
     }
 
-    /// The token that every loop watches.
+    /// Returns the token that stops every loop.
     #[must_use]
     pub fn token(&self) -> CancellationToken {
         self.token.clone()
     }
 
-    /// Cancelled when the program was asked to stop: it says that it is not ready, and goes on for a while.
+    /// Returns a token that is cancelled when shutdown is requested. The process then reports not
+    /// ready but keeps running for a while.
     #[must_use]
-    pub fn leaving(&self) -> CancellationToken {
-        self.leaving.clone()
+    pub fn draining(&self) -> CancellationToken {
+        self.draining.clone()
     }
 
-    /// Says that the program will stop.
-    pub fn leave(&self) {
-        self.leaving.cancel();
+    /// Announces that the process will stop.
+    pub fn start_draining(&self) {
+        self.draining.cancel();
     }
 
-    /// Starts a loop that [`Shutdown::finish`] waits for, and that ends with the token that `begin` is given. One that
-    /// panics is begun again: the others would go on, and nobody would miss it.
-    pub fn spawn<F>(&self, name: &'static str, begin: impl FnMut(CancellationToken) -> F + Send + 'static)
+    /// Spawns a loop that [`Shutdown::finish`] waits for. The loop must stop when the token passed
+    /// to `start` is cancelled. It is restarted after a panic, which would otherwise go unnoticed.
+    pub fn spawn<F>(&self, name: &'static str, start: impl FnMut(CancellationToken) -> F + Send + 'static)
     where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.tasks.spawn(kept(name, self.token(), begin));
+        self.tasks.spawn(supervise(name, self.token(), start));
     }
 
-    /// Starts a task that [`Shutdown::finish`] waits for, and that has an end of its own or holds what there is but once:
-    /// a request, a socket. After a panic it is over.
-    #[allow(clippy::disallowed_methods, reason = "the room that this call belongs to")]
+    /// Spawns a one-off task that [`Shutdown::finish`] waits for, such as one that owns a request
+    /// or a socket. It is not restarted after a panic.
+    #[allow(clippy::disallowed_methods, reason = "this module is the designated place to spawn tasks")]
     pub fn spawn_once<F>(&self, task: F)
     where
         F: Future<Output = ()> + Send + 'static,
@@ -78,53 +79,55 @@ impl Shutdown {
         self.tasks.spawn(task);
     }
 
-    /// Starts a loop that the others need to their end: the token that it is given asks it to end only then. It is begun
-    /// again as others are.
-    pub fn spawn_last<F>(
+    /// Spawns a support loop whose token is cancelled only after the other tasks have finished. It
+    /// is restarted after a panic.
+    pub fn spawn_support<F>(
         &self,
         name: &'static str,
-        begin: impl FnMut(CancellationToken) -> F + Send + 'static,
+        start: impl FnMut(CancellationToken) -> F + Send + 'static,
     ) where
         F: Future<Output = ()> + Send + 'static,
     {
-        self.last.spawn(kept(name, self.ended.clone(), begin));
+        self.support_tasks.spawn(supervise(name, self.tasks_finished.clone(), start));
     }
 
-    /// What [`Shutdown::finish`] waits for, for tasks that are begun where nothing can be awaited.
+    /// Returns the tracker that [`Shutdown::finish`] waits for, to spawn tasks from synchronous
+    /// code.
     #[must_use]
     pub fn tasks(&self) -> TaskTracker {
         self.tasks.clone()
     }
 
-    /// Asks every task to end.
+    /// Cancels all tasks.
     pub fn begin(&self) {
-        self.leave();
+        self.start_draining();
         self.token.cancel();
     }
 
-    /// Asks every task to end and waits for them; `false` when some had not by the deadline.
-    pub async fn finish(&self, within: Duration) -> bool {
+    /// Cancels all tasks and waits for them. Returns `false` if some are still running after
+    /// `timeout`.
+    pub async fn finish(&self, timeout: Duration) -> bool {
         self.begin();
         self.tasks.close();
-        let in_time = tokio::time::timeout(within, self.tasks.wait()).await.is_ok();
-        self.ended.cancel();
-        self.last.close();
-        let _ = tokio::time::timeout(LAST, self.last.wait()).await;
+        let in_time = tokio::time::timeout(timeout, self.tasks.wait()).await.is_ok();
+        self.tasks_finished.cancel();
+        self.support_tasks.close();
+        let _ = tokio::time::timeout(SUPPORT_TASK_TIMEOUT, self.support_tasks.wait()).await;
         in_time
     }
 }
 
-/// Runs a loop until it ends by itself, for whoever waits for it: one that panics is begun again.
-pub async fn kept<F: Future<Output = ()>>(
+/// Runs a loop until it returns, restarting it after a panic.
+pub async fn supervise<F: Future<Output = ()>>(
     name: &'static str,
     stop: CancellationToken,
-    mut begin: impl FnMut(CancellationToken) -> F,
+    mut start: impl FnMut(CancellationToken) -> F,
 ) {
-    while AssertUnwindSafe(begin(stop.clone())).catch_unwind().await.is_err() {
-        tracing::error!("the {name} loop panicked; it is begun again");
+    while AssertUnwindSafe(start(stop.clone())).catch_unwind().await.is_err() {
+        tracing::error!("the {name} loop panicked; restarting");
         tokio::select! {
             () = stop.cancelled() => return,
-            () = tokio::time::sleep(REST) => {}
+            () = tokio::time::sleep(RESTART_DELAY) => {}
         }
     }
 }
@@ -135,28 +138,28 @@ mod tests {
     use tokio::sync::mpsc;
 
     #[tokio::test]
-    async fn a_loop_that_panics_is_begun_again() {
-        let (tell, mut told) = mpsc::unbounded_channel();
+    async fn panicking_loop_is_restarted() {
+        let (sender, mut receiver) = mpsc::unbounded_channel();
         let (shutdown, mut times) = (Shutdown::new(), 0);
         shutdown.spawn("test", move |stop| {
             times += 1;
-            let (time, tell) = (times, tell.clone());
+            let (time, sender) = (times, sender.clone());
             async move {
-                tell.send(time).unwrap();
-                assert!(time > 1, "a fault in a loop");
+                sender.send(time).unwrap();
+                assert!(time > 1, "injected panic");
                 stop.cancelled().await;
             }
         });
-        assert_eq!([told.recv().await, told.recv().await], [Some(1), Some(2)]);
+        assert_eq!([receiver.recv().await, receiver.recv().await], [Some(1), Some(2)]);
         assert!(shutdown.finish(Duration::from_secs(20)).await);
     }
 
     #[tokio::test]
-    async fn what_others_need_ends_after_them() {
+    async fn support_tasks_stop_last() {
         let shutdown = Shutdown::new();
         let (ended, mut order) = mpsc::unbounded_channel();
         let last = ended.clone();
-        shutdown.spawn_last("keeper", move |stop| {
+        shutdown.spawn_support("keeper", move |stop| {
             let last = last.clone();
             async move {
                 stop.cancelled().await;
@@ -166,7 +169,7 @@ mod tests {
         let stop = shutdown.token();
         shutdown.spawn_once(async move {
             stop.cancelled().await;
-            // It has something to hand back yet.
+            // Simulate remaining cleanup work.
             for _ in 0..10 {
                 tokio::task::yield_now().await;
             }

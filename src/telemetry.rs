@@ -1,8 +1,9 @@
-//! Logs, metrics and traces of one process: set up once at start, usable by every room.
+//! Logs, metrics and traces of one process. Initialized once at startup and usable from every
+//! module.
 //!
-//! Logs go to stderr, as text or JSON lines, filtered by `RUST_LOG`. Events for people
-//! (target [`EVENT`]) are also one plain line each on stdout where a command asks for that.
-//! Metrics are a registry that is read at `/metrics`. Only [`traces`] are sent, and only where somebody says whereto.
+//! Logs go to stderr as text or JSON lines, filtered by `RUST_LOG`. Commands can also print
+//! operator events (target [`EVENT`]) to stdout, one plain line each. Metrics are served at
+//! `/metrics`. Only [`traces`] are pushed, and only if an endpoint is configured.
 
 pub mod events;
 pub mod metrics;
@@ -10,35 +11,35 @@ pub mod traces;
 
 pub use metrics::pushes::PushMetrics;
 
-use events::People;
+use events::EventPrinter;
 use std::io::Write;
 use tracing_subscriber::layer::SubscriberExt as _;
 use tracing_subscriber::util::SubscriberInitExt as _;
 use tracing_subscriber::{EnvFilter, Layer as _};
 
-/// Target of events that a person cares about: one a repair, a death, a return.
+/// Log target of operator events, such as a repair or a fileserver going down or coming back.
 pub const EVENT: &str = "trued::event";
 
-/// How log lines are written.
+/// Format of log lines.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub enum LogFormat {
-    /// For people.
+    /// Human-readable text.
     #[default]
     Text,
-    /// For programs: one JSON object a line.
+    /// One JSON object per line.
     Json,
 }
 
-/// Sets up logging. Without `RUST_LOG`, `filter` holds. With `people`, events go to stdout too. Spans go
-/// to `traces`, if there is one.
+/// Initializes logging. `filter` applies if `RUST_LOG` is unset. With `print_events`, operator
+/// events also go to stdout. Spans go to `traces`, if given.
 ///
 /// # Errors
-/// When `RUST_LOG` cannot be read, or logging was set up before.
+/// Fails if `RUST_LOG` is invalid or logging is already initialized.
 pub fn init(
     format: LogFormat,
     filter: &str,
-    people: bool,
-    traces: Option<traces::Sender>,
+    print_events: bool,
+    traces: Option<traces::ExportLayer>,
 ) -> anyhow::Result<()> {
     let filter = match std::env::var("RUST_LOG") {
         Ok(text) if !text.is_empty() => {
@@ -47,7 +48,7 @@ pub fn init(
         _ => EnvFilter::try_new(filter)?,
     };
     let lines =
-        tracing_subscriber::fmt::layer().with_writer(|| OneLine(std::io::stderr())).with_target(false);
+        tracing_subscriber::fmt::layer().with_writer(|| SingleLineWriter(std::io::stderr())).with_target(false);
     let lines = match format {
         LogFormat::Text => {
             let color = std::io::IsTerminal::is_terminal(&std::io::stderr())
@@ -56,18 +57,18 @@ pub fn init(
         }
         LogFormat::Json => lines.json().with_filter(filter).boxed(),
     };
-    tracing_subscriber::registry().with(traces).with(people.then_some(People)).with(lines).try_init()?;
+    tracing_subscriber::registry().with(traces).with(print_events.then_some(EventPrinter)).with(lines).try_init()?;
     Ok(())
 }
 
-/// Writes an event as one line: an error may hold what others said, whose lines would look like ours. What acts on a
-/// terminal is written out before it comes here.
-struct OneLine<W>(W);
+/// Writes each event as one line, so that untrusted text in an error cannot forge log lines.
+/// Terminal control sequences are already escaped at this point.
+struct SingleLineWriter<W>(W);
 
-impl<W: Write> Write for OneLine<W> {
+impl<W: Write> Write for SingleLineWriter<W> {
     fn write(&mut self, event: &[u8]) -> std::io::Result<usize> {
         let mut line = event.to_vec();
-        // The last byte is its own end.
+        // Keep the event's own trailing newline.
         for byte in line.iter_mut().rev().skip(1).filter(|byte| matches!(**byte, b'\n' | b'\r')) {
             *byte = b' ';
         }
@@ -85,10 +86,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_others_said_makes_no_lines_of_its_own_in_a_log() {
+    fn embedded_newlines_cannot_forge_log_lines() {
         let mut log = Vec::new();
         let event = "WARN git failed error=fatal: no\n14:00:00Z  FORGED\r\n";
-        OneLine(&mut log).write_all(event.as_bytes()).unwrap();
+        SingleLineWriter(&mut log).write_all(event.as_bytes()).unwrap();
         assert_eq!(String::from_utf8(log).unwrap(), "WARN git failed error=fatal: no 14:00:00Z  FORGED \n");
     }
 }

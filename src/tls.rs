@@ -1,9 +1,9 @@
-//! TLS for whoever serves: a certificate and its key from files, which are read again when they change.
+//! Server-side TLS with a certificate and key that are reloaded when their files change.
 //!
-//! While what is in the files cannot be used (half a renewal, a key of another certificate), what was read before holds.
-//! Clients show no certificate here: who may what is judged by whoever serves.
+//! If the files are unusable, for example during a renewal or with a mismatched key, the previous
+//! certificate stays in use. Client certificates are not used. Authorization is up to the server.
 
-use crate::shutdown::look_again;
+use crate::shutdown::wait_for_reload;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
@@ -17,150 +17,151 @@ use tokio_rustls::rustls::pki_types::{CertificateDer, PrivateKeyDer};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-/// The largest file that is read.
-const LARGEST: u64 = 1 << 20;
-/// How often files are looked at.
-const LOOK_AGAIN: Duration = Duration::from_secs(5);
-/// How long a client may take to agree on how to speak.
-const AGREED_WITHIN: Duration = Duration::from_secs(10);
+/// Maximum number of bytes read from a file.
+const MAX_FILE_BYTES: u64 = 1 << 20;
+/// Interval between checks for changed files.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(5);
+/// Timeout for the TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// What is wrong with a certificate.
+/// An error in loading a certificate.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
     /// A file cannot be read.
-    #[error("cannot read {path}: {why}")]
+    #[error("cannot read {path}: {cause}")]
     Unreadable {
-        /// The file.
+        /// Path of the file.
         path: String,
-        /// The system's words.
-        why: std::io::Error,
+        /// The I/O error.
+        cause: std::io::Error,
     },
-    /// It is no PEM file of what it is to hold.
-    #[error("{path} holds no {what} in PEM")]
-    NotThere {
-        /// The file.
+    /// The file does not contain the expected PEM item.
+    #[error("{path} contains no PEM-encoded {item}")]
+    MissingPem {
+        /// Path of the file.
         path: String,
-        /// What is looked for.
-        what: &'static str,
+        /// The expected kind of item.
+        item: &'static str,
     },
-    /// They cannot be used together, or at all.
-    #[error("the certificate in {certificate} and the key in {key} will not do: {why}")]
-    Unfit {
-        /// The certificate's file.
+    /// The certificate or key is invalid, or they do not match.
+    #[error("cannot use the certificate in {certificate} with the key in {key}: {cause}")]
+    Invalid {
+        /// Path of the certificate.
         certificate: String,
-        /// The key's file.
+        /// Path of the key.
         key: String,
-        /// What is wrong.
-        why: tokio_rustls::rustls::Error,
+        /// The TLS library's error.
+        cause: tokio_rustls::rustls::Error,
     },
 }
 
-/// What a server shows, as its files had it last.
-pub struct Certificate {
+/// A server certificate that is reloaded from its files.
+pub struct ServerCertificate {
     chain: PathBuf,
     key: PathBuf,
-    /// What both files held when they were last looked at.
-    seen: Mutex<Files>,
+    /// Contents of both files at the last check.
+    last_contents: Mutex<PemFiles>,
     config: RwLock<Arc<ServerConfig>>,
 }
 
-impl std::fmt::Debug for Certificate {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(to, "Certificate {{ {} }}", self.chain.display())
+impl std::fmt::Debug for ServerCertificate {
+    fn fmt(&self, formatter: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(formatter, "Certificate {{ {} }}", self.chain.display())
     }
 }
 
 #[derive(PartialEq, Eq)]
-struct Files {
+struct PemFiles {
     certificate: Vec<u8>,
     key: Vec<u8>,
 }
 
-impl Certificate {
-    /// Reads it.
+impl ServerCertificate {
+    /// Loads the certificate and key.
     ///
     /// # Errors
-    /// As [`TlsError`].
+    /// See [`TlsError`].
     pub fn open(certificate: &Path, key: &Path) -> Result<Self, TlsError> {
-        let files = Files { certificate: read(certificate)?, key: read(key)? };
+        let files = PemFiles { certificate: read(certificate)?, key: read(key)? };
         let config = RwLock::new(Arc::new(config(certificate, key, &files)?));
         let (chain, key) = (certificate.to_owned(), key.to_owned());
-        Ok(Self { chain, key, seen: Mutex::new(files), config })
+        Ok(Self { chain, key, last_contents: Mutex::new(files), config })
     }
 
-    /// Reads it again if a file changed; whether another one is shown from now on.
-    pub fn look(&self) -> bool {
-        match self.changed() {
+    /// Reloads the certificate if a file has changed. Returns whether a new certificate is now in
+    /// use.
+    pub fn reload(&self) -> bool {
+        match self.load_if_changed() {
             Ok(None) => false,
             Ok(Some(config)) => {
                 *self.config.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(config);
-                tracing::info!(path = %self.chain.display(), "the certificate was read again");
+                tracing::info!(path = %self.chain.display(), "certificate reloaded");
                 true
             }
             Err(error) => {
-                tracing::error!(%error, "the certificate that was read before is still shown");
+                tracing::error!(%error, "certificate reload failed; keeping the previous certificate");
                 false
             }
         }
     }
 
-    fn changed(&self) -> Result<Option<ServerConfig>, TlsError> {
-        let files = Files { certificate: read(&self.chain)?, key: read(&self.key)? };
-        let mut seen = self.seen.lock().unwrap_or_else(PoisonError::into_inner);
-        if files == *seen {
+    fn load_if_changed(&self) -> Result<Option<ServerConfig>, TlsError> {
+        let files = PemFiles { certificate: read(&self.chain)?, key: read(&self.key)? };
+        let mut last_contents = self.last_contents.lock().unwrap_or_else(PoisonError::into_inner);
+        if files == *last_contents {
             return Ok(None);
         }
-        // What will not do is told once.
-        *seen = files;
-        config(&self.chain, &self.key, &seen).map(Some)
+        // Store the contents first, so that invalid files are reported only once.
+        *last_contents = files;
+        config(&self.chain, &self.key, &last_contents).map(Some)
     }
 
-    /// Looks at the files until it is stopped.
+    /// Checks the files periodically until `stop` is cancelled.
     pub async fn watch(self: Arc<Self>, stop: CancellationToken) {
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                () = look_again(LOOK_AGAIN) => {}
+                () = wait_for_reload(RELOAD_INTERVAL) => {}
             }
             let certificate = Arc::clone(&self);
-            let _ = tokio::task::spawn_blocking(move || certificate.look()).await;
+            let _ = tokio::task::spawn_blocking(move || certificate.reload()).await;
         }
     }
 
-    /// Agrees with a client on how to speak.
+    /// Performs the TLS handshake with a client.
     ///
     /// # Errors
-    /// When it speaks otherwise, does not believe the certificate, or takes too long.
+    /// Fails if the client does not speak TLS, rejects the certificate or times out.
     pub async fn accept(&self, stream: TcpStream) -> std::io::Result<TlsStream<TcpStream>> {
         let config = Arc::clone(&self.config.read().unwrap_or_else(PoisonError::into_inner));
-        let agreed = TlsAcceptor::from(config).accept(stream);
-        let late =
-            |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "a client takes too long to begin TLS");
-        tokio::time::timeout(AGREED_WITHIN, agreed).await.map_err(late)?
+        let handshake = TlsAcceptor::from(config).accept(stream);
+        let timed_out =
+            |_| std::io::Error::new(std::io::ErrorKind::TimedOut, "TLS handshake timed out");
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await.map_err(timed_out)?
     }
 }
 
 fn read(path: &Path) -> Result<Vec<u8>, TlsError> {
     let mut text = Vec::new();
-    let read = std::fs::File::open(path).and_then(|file| file.take(LARGEST).read_to_end(&mut text));
-    read.map_err(|why| TlsError::Unreadable { path: path.display().to_string(), why })?;
+    let read = std::fs::File::open(path).and_then(|file| file.take(MAX_FILE_BYTES).read_to_end(&mut text));
+    read.map_err(|cause| TlsError::Unreadable { path: path.display().to_string(), cause })?;
     Ok(text)
 }
 
-fn config(certificate: &Path, key: &Path, files: &Files) -> Result<ServerConfig, TlsError> {
-    let missing = |path: &Path, what| TlsError::NotThere { path: path.display().to_string(), what };
+fn config(certificate: &Path, key: &Path, files: &PemFiles) -> Result<ServerConfig, TlsError> {
+    let missing = |path: &Path, item| TlsError::MissingPem { path: path.display().to_string(), item };
     let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(&files.certificate).collect();
     let chain = chain.ok().filter(|chain| !chain.is_empty());
     let chain = chain.ok_or_else(|| missing(certificate, "certificate"))?;
     let secret = PrivateKeyDer::from_pem_slice(&files.key).map_err(|_| missing(key, "private key"))?;
-    let made = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+    let server_config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .and_then(|config| config.with_no_client_auth().with_single_cert(chain, secret));
-    let mut made = made.map_err(|why| TlsError::Unfit {
+    let mut server_config = server_config.map_err(|cause| TlsError::Invalid {
         certificate: certificate.display().to_string(),
         key: key.display().to_string(),
-        why,
+        cause,
     })?;
-    made.alpn_protocols = vec![b"http/1.1".to_vec()];
-    Ok(made)
+    server_config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(server_config)
 }

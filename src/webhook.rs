@@ -1,106 +1,106 @@
-//! Telling people and programs what happened: a signed POST for each event, to whom the configuration names.
+//! Webhooks: sends a signed POST for each event to the configured receivers.
 //!
-//! What happened is read from SQL, so the loops of the controller neither know nor wait. One
-//! controller of several tells, under a lease. Each webhook has a line of its own: events go out
-//! in the order in which they happened, one at a time, and one that nobody takes is tried again
-//! for an hour. What waits is bounded, and the next event says how many were left out. It is
-//! kept in memory alone: what waited when the process ended is not told again, and SQL has it.
+//! Events are read from the database, so the controller loops never wait for delivery. A lease
+//! selects one controller to send them. Each webhook has its own queue, which delivers events in
+//! order, one at a time, and retries a failed event for an hour. The queue is bounded, and the next
+//! event reports how many were dropped. It exists only in memory: events queued at shutdown are not
+//! resent, but the underlying data remains in the database.
 
-mod line;
-mod look;
+mod delivery;
+mod cursor;
 
-pub use line::{SIGNATURE, signature};
+pub use delivery::{SIGNATURE_HEADER, signature};
 
-use crate::config::WebhookSetting;
+use crate::config::WebhookConfig;
 use crate::database::{Database, leases};
-use crate::model::chance::Chance;
+use crate::model::rng::Rng;
 use crate::shutdown::Shutdown;
-use line::Line;
-use look::Seen;
+use delivery::WebhookQueue;
+use cursor::EventCursor;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How often it looks for what happened, and how long its right to tell lasts without a renewal.
-const LOOK: Duration = Duration::from_secs(2);
-const LEASE_MS: i64 = 15_000;
+/// Polling interval for new events. The constant below is the lease TTL.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+const LEASE_TTL_MS: i64 = 15_000;
 
-/// Whoever tells.
-pub struct Teller {
-    /// Where everything is remembered.
+/// Polls for events and passes them to the webhook queues.
+pub struct WebhookDispatcher {
+    /// Database from which events are read.
     pub database: Database,
-    /// Whom it tells.
-    pub webhooks: Vec<WebhookSetting>,
-    /// The fleet's id, so that a receiver can tell fleets apart.
+    /// Configured receivers.
+    pub webhooks: Vec<WebhookConfig>,
+    /// Fleet ID, which lets a receiver distinguish fleets.
     pub fleet: String,
-    /// Who it is, by a name that is new at every start.
+    /// Lease holder name, unique to each start.
     pub holder: String,
-    /// Jitter.
-    pub chance: Arc<Chance>,
+    /// Randomness for jitter.
+    pub rng: Arc<Rng>,
 }
 
-impl Teller {
-    /// Starts the lines and looks until stopped; nothing, where nobody is to be told.
+impl WebhookDispatcher {
+    /// Spawns the delivery tasks and the polling loop. Does nothing if no webhooks are configured.
     ///
     /// # Errors
-    /// When an address is none, or no client can be made.
+    /// Fails if a URL is invalid or the HTTP client cannot be built.
     pub fn start(self, tasks: &Shutdown) -> Result<(), String> {
         if self.webhooks.is_empty() {
             return Ok(());
         }
-        let mut lines = Vec::new();
+        let mut queues = Vec::new();
         for webhook in &self.webhooks {
-            let line = Arc::new(Line::new(webhook, &self.fleet, Arc::clone(&self.chance))?);
-            let one = Arc::clone(&line);
+            let queue = Arc::new(WebhookQueue::new(webhook, &self.fleet, Arc::clone(&self.rng))?);
+            let handle = Arc::clone(&queue);
             tasks.spawn("webhook", move |stop| {
-                let one = Arc::clone(&one);
-                async move { one.run(stop).await }
+                let handle = Arc::clone(&handle);
+                async move { handle.run(stop).await }
             });
-            lines.push(line);
+            queues.push(queue);
         }
-        let (teller, lines) = (Arc::new(self), Arc::new(lines));
+        let (dispatcher, queues) = (Arc::new(self), Arc::new(queues));
         tasks.spawn("webhooks", move |stop| {
-            let (teller, lines) = (Arc::clone(&teller), Arc::clone(&lines));
-            async move { teller.look(&lines, stop).await }
+            let (dispatcher, queues) = (Arc::clone(&dispatcher), Arc::clone(&queues));
+            async move { dispatcher.poll(&queues, stop).await }
         });
         Ok(())
     }
 
-    async fn look(&self, lines: &[Arc<Line>], stop: CancellationToken) {
-        // Another one that takes over begins with what happens then.
-        let mut seen: Option<Seen> = None;
+    async fn poll(&self, queues: &[Arc<WebhookQueue>], stop: CancellationToken) {
+        // A controller that takes over reports only events from that point on.
+        let mut cursor: Option<EventCursor> = None;
         loop {
             tokio::select! {
                 () = stop.cancelled() => break,
-                () = tokio::time::sleep(self.chance.around(LOOK)) => {}
+                () = tokio::time::sleep(self.rng.jitter(POLL_INTERVAL)) => {}
             }
-            match leases::acquire(&self.database, "webhooks", &self.holder, LEASE_MS).await {
+            match leases::acquire(&self.database, "webhooks", &self.holder, LEASE_TTL_MS).await {
                 Ok(true) => {}
                 Ok(false) => {
-                    seen = None;
+                    cursor = None;
                     continue;
                 }
                 Err(_) => continue,
             }
-            let looked = match &mut seen {
-                Some(seen) => seen.news(&self.database).await,
-                None => Seen::begin(&self.database).await.map(|begun| {
-                    seen = Some(begun);
+            let result = match &mut cursor {
+                Some(cursor) => cursor.new_events(&self.database).await,
+                None => EventCursor::at_current(&self.database).await.map(|initial| {
+                    cursor = Some(initial);
                     Vec::new()
                 }),
             };
-            match looked {
-                Ok(news) => {
-                    for one in &news {
-                        for line in lines {
-                            line.tell(one);
+            match result {
+                Ok(events) => {
+                    for event in &events {
+                        for queue in queues {
+                            queue.enqueue(event);
                         }
                     }
                 }
                 Err(error) => {
                     tracing::debug!(
                         error = &error as &dyn std::error::Error,
-                        "webhooks do not know what happened"
+                        "failed to poll webhook events"
                     );
                 }
             }

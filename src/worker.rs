@@ -1,19 +1,19 @@
-//! Claim, recheck, do one step, renew, record.
+//! The repair worker: claims an attempt, rechecks its finding, runs one step under a lease and
+//! records the result.
 //!
-//! A worker knows repositories, replicas and agents; it does not know that goals exist
-//! (whether a finding still holds is asked through [`Recheck`]). It does exactly one step
-//! of one attempt at a time, writes only under the epoch that its claim was given, and
-//! when its lease is gone it hangs up and writes nothing. It chooses nothing: the plan
-//! leaves no choice open, and a plan that is no longer true ends stale.
+//! A worker deals with repositories, replicas and agents. It depends on goals only through
+//! [`Recheck`]. Each attempt runs exactly one step and writes only under the epoch of its claim. If
+//! the lease is lost, the worker disconnects from the agent and writes nothing. The worker makes no
+//! planning decisions: an attempt whose plan is out of date ends as stale.
 
 use crate::database::Database;
-use crate::fleet::Agents;
+use crate::fleet::AgentClient;
 use crate::model::Millis;
 use crate::model::attempt::Step;
-use crate::model::chance::Chance;
+use crate::model::rng::Rng;
 use crate::model::finding::Subject;
-use crate::queue::{self, Handler, Nudge, Reminders, Workers};
-use crate::repair::Current;
+use crate::queue::{self, AttemptHandler, ReconcileTrigger, AttemptNotifier, WorkerPoolConfig};
+use crate::repair::RepairRegistry;
 use crate::telemetry::metrics::loops::LoopMetrics;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -22,12 +22,12 @@ use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
 mod barrier;
-mod conclude;
+mod completion;
 mod exec;
-mod facts;
+mod snapshot;
 mod lease;
 mod outcome;
-mod perform;
+mod execute;
 mod steps;
 
 #[cfg(test)]
@@ -35,126 +35,128 @@ mod testing;
 #[cfg(test)]
 mod tests;
 
-pub use exec::Programs;
+pub use exec::ProgramRunner;
 
-/// Asks a goal again whether it still returns one subject.
+/// Re-evaluates a goal for a single subject.
 pub trait Recheck: Send + Sync + 'static {
-    /// Whether the goal still returns the subject; `None`: it could not be asked. A repair that only adds goes on
-    /// then: not needed it does no harm, left out it might. One that takes something away waits.
-    fn holds<'a>(&'a self, goal: &'a str, subject: &'a Subject) -> BoxFuture<'a, Option<bool>>;
+    /// Returns whether the goal still reports the subject, or `None` if the query failed. On
+    /// `None`, additive repairs proceed because running one unnecessarily is harmless. Destructive
+    /// repairs wait.
+    fn is_still_violated<'a>(&'a self, goal: &'a str, subject: &'a Subject) -> BoxFuture<'a, Option<bool>>;
 }
 
-/// How a worker works. Every value is configurable; the defaults are what is shipped.
+/// Worker settings. Every value is configurable.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    /// Attempts at once. Most of an attempt's time is spent at agents, so this may be well
-    /// above the number of processors. Default 16.
+pub struct WorkerSettings {
+    /// Maximum number of concurrent attempts. Attempts mostly wait for agents, so this can far
+    /// exceed the CPU count. Default 16.
     pub concurrency: usize,
-    /// Length of an attempt's lease: a dead worker's attempt is taken over after it. Default 60 s.
+    /// Lease duration. An attempt of a dead worker is taken over after this time. Default 60 s.
     pub lease: Duration,
-    /// How often it is renewed; a third of the lease bears two lost renewals. Default 20 s.
-    pub renew: Duration,
-    /// How often SQL is swept without a reminder. Default 2 s.
-    pub sweep: Duration,
-    /// How long running steps may go on after the stop before they are handed back. Default 30 s.
-    pub grace: Duration,
-    /// Longest silence of an agent amid long work, of which it tells every second: then it is taken for gone, and the
-    /// attempt is cancelled. Default 8 s.
-    pub silence: Duration,
-    /// Longest wait for one checksum: a million loose references take minutes. Default 5 min.
-    pub checksum: Duration,
-    /// How often all replicas are compared again when pushes come in between. Default 5.
-    pub rounds: u32,
-    /// Wait before a finding is tried again whose fileserver or database was away. Default 5 s.
-    pub away: Duration,
-    /// Longest wait before a finding is looked at again whose attempt went stale. Default 10 s.
-    pub stale: Duration,
+    /// Lease renewal interval. A third of the lease tolerates two lost renewals. Default 20 s.
+    pub renew_interval: Duration,
+    /// Interval at which the database is polled when no notification arrives. Default 2 s.
+    pub poll_interval: Duration,
+    /// Time that running steps get to finish on shutdown before they are requeued. Default 30 s.
+    pub shutdown_grace: Duration,
+    /// Idle timeout for long-running agent operations, which report every second. When it expires,
+    /// the agent is considered unreachable and the attempt is cancelled. Default 8 s.
+    pub agent_idle_timeout: Duration,
+    /// Timeout for one checksum. A million loose refs take minutes. Default 5 min.
+    pub checksum_timeout: Duration,
+    /// Maximum number of replica comparisons when concurrent pushes invalidate them. Default 5.
+    pub max_rounds: u32,
+    /// Retry delay after a fileserver or the database was unavailable. Default 5 s.
+    pub unavailable_backoff: Duration,
+    /// Maximum retry delay after a stale attempt. Default 10 s.
+    pub stale_backoff: Duration,
 }
 
-impl Default for Settings {
+impl Default for WorkerSettings {
     fn default() -> Self {
         Self {
             concurrency: 16,
             lease: Duration::from_mins(1),
-            renew: Duration::from_secs(20),
-            sweep: Duration::from_secs(2),
-            grace: Duration::from_secs(30),
-            silence: Duration::from_secs(8),
-            checksum: Duration::from_mins(5),
-            rounds: 5,
-            away: Duration::from_secs(5),
-            stale: Duration::from_secs(10),
+            renew_interval: Duration::from_secs(20),
+            poll_interval: Duration::from_secs(2),
+            shutdown_grace: Duration::from_secs(30),
+            agent_idle_timeout: Duration::from_secs(8),
+            checksum_timeout: Duration::from_mins(5),
+            max_rounds: 5,
+            unavailable_backoff: Duration::from_secs(5),
+            stale_backoff: Duration::from_secs(10),
         }
     }
 }
 
-/// Works on attempts in the name of one enrolled part.
+/// Runs attempts on behalf of one registered component.
 pub struct Worker {
-    /// The part's name; a claim is made under it and a number that is new at every start.
+    /// Component name. Claims use this name plus a random suffix that changes on every start.
     pub name: String,
-    /// How it works.
-    pub settings: Settings,
-    /// Where attempts are.
+    /// Timeouts and limits.
+    pub settings: WorkerSettings,
+    /// Database that stores the attempts.
     pub database: Database,
-    /// Whom it calls.
-    pub agents: Agents,
-    /// Backoff of each repair.
-    pub repairs: Current,
-    /// Whether findings still hold.
+    /// RPC client for agents.
+    pub agents: AgentClient,
+    /// Current repair definitions, which provide each repair's backoff.
+    pub repairs: RepairRegistry,
+    /// Rechecks a finding before its step runs.
     pub recheck: Arc<dyn Recheck>,
-    /// Whether it runs operators' own programs.
-    pub programs: Programs,
-    /// Wakes it.
-    pub reminders: Reminders,
-    /// Tells whoever dispatches that an attempt has ended.
-    pub nudge: Nudge,
-    /// How long attempts take.
+    /// Controls whether operator-supplied programs run on this worker.
+    pub programs: ProgramRunner,
+    /// Notifications of claimable attempts.
+    pub notifications: AttemptNotifier,
+    /// Triggers a dispatch round when an attempt ends.
+    pub trigger: ReconcileTrigger,
+    /// Records attempt durations.
     pub metrics: LoopMetrics,
-    /// Jitter, and the number in its name.
-    pub chance: Arc<Chance>,
+    /// Randomness for jitter and the name suffix.
+    pub rng: Arc<Rng>,
 }
 
 impl Worker {
-    /// Works until `stop` is cancelled; then running steps have the grace to end, and what
-    /// remains is handed back.
+    /// Runs until `stop` is cancelled. Running steps then get the grace period to finish, and the
+    /// rest are requeued.
     pub async fn run(self, stop: CancellationToken) {
-        let workers = Workers {
-            name: format!("{}-{:016x}", self.name, self.chance.next()),
+        let workers = WorkerPoolConfig {
+            name: format!("{}-{:016x}", self.name, self.rng.next()),
             concurrency: self.settings.concurrency,
             lease_ms: millis(self.settings.lease),
-            steps: self.steps(),
-            sweep: self.settings.sweep,
+            steps: self.supported_steps(),
+            poll_interval: self.settings.poll_interval,
         };
-        let (database, reminders) = (self.database.clone(), self.reminders.clone());
+        let (database, notifications) = (self.database.clone(), self.notifications.clone());
         let programs = self.programs.clone();
-        let (chance, grace, over) = (Arc::clone(&self.chance), self.settings.grace, CancellationToken::new());
+        let (rng, shutdown_grace, abort) = (Arc::clone(&self.rng), self.settings.shutdown_grace, CancellationToken::new());
         let worker = Arc::new(self);
-        let token = over.clone();
-        let handler: Handler = Arc::new(move |attempt| {
-            let (worker, over) = (Arc::clone(&worker), token.clone());
-            async move { worker.handle(attempt, over).await }.boxed()
+        let token = abort.clone();
+        let handler: AttemptHandler = Arc::new(move |attempt| {
+            let (worker, abort) = (Arc::clone(&worker), token.clone());
+            async move { worker.run_attempt(attempt, abort).await }.boxed()
         });
-        let patience = async {
+        let grace_timer = async {
             stop.cancelled().await;
-            tokio::time::sleep(grace).await;
-            over.cancel();
+            tokio::time::sleep(shutdown_grace).await;
+            abort.cancel();
             std::future::pending::<()>().await;
         };
         tracing::info!(worker = %workers.name, concurrency = workers.concurrency, "worker started");
         tokio::select! {
-            () = queue::run(workers, database, &reminders, handler, chance, stop.clone()) => {}
-            () = patience => {}
+            () = queue::run(workers, database, &notifications, handler, rng, stop.clone()) => {}
+            () = grace_timer => {}
         }
-        programs.buried().await;
+        programs.wait_for_exit().await;
     }
 
-    /// What it claims: everything that it knows, and programs where they may run here.
-    fn steps(&self) -> Vec<Step> {
+    /// Returns the steps that this worker claims: all known steps, except `Exec` if programs are
+    /// not allowed.
+    fn supported_steps(&self) -> Vec<Step> {
         Step::ALL.iter().copied().filter(|step| *step != Step::Exec || self.programs.allowed()).collect()
     }
 }
 
-/// A length of time as SQL has it.
+/// Converts a duration to the milliseconds stored in the database, saturating on overflow.
 fn millis(duration: Duration) -> Millis {
     Millis::try_from(duration.as_millis()).unwrap_or(Millis::MAX)
 }

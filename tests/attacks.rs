@@ -1,7 +1,7 @@
-//! What a goal must not be able to do, tried on the real engines: first as a file, then past the reader of files,
-//! as if it had let the text through. Nothing may come of it either way.
+//! Security tests for goal queries on both database engines. Each attack runs first through goal
+//! file validation and then with validation bypassed. Neither may have any effect.
 
-#![allow(clippy::unwrap_used, reason = "a test may end so")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use futures::FutureExt as _;
 use sqlx::postgres::PgConnectOptions;
@@ -11,11 +11,11 @@ use std::path::Path;
 use std::str::FromStr as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use trued::database::goals_role::{self, Standing};
-use trued::database::scratch::Scratch;
+use trued::database::goals_role::{self, RoleStatus};
+use trued::database::scratch::ScratchDatabase;
 use trued::goal::library;
-use trued::goal::session::Source;
-use trued::goal::{Engine, Goal};
+use trued::goal::session::GoalEvaluator;
+use trued::goal::{SqlEngine, Goal};
 
 const SECRET: [u8; 32] = [9; 32];
 
@@ -23,34 +23,34 @@ fn server() -> Option<String> {
     std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty())
 }
 
-fn text(sql: &str, header: &str) -> String {
+fn goal_file(sql: &str, header: &str) -> String {
     format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 2s\n{header}--\n{sql}\n")
 }
 
-/// A goal whose query is this text, whatever the reader of files would say of it.
-fn past_the_reader(engine: Engine, sql: &str) -> Goal {
-    let mut goal = Goal::parse(Path::new("goals/x.sql"), &text("SELECT 'a' AS key", ""), engine).unwrap();
+/// Builds a goal with the given query, bypassing file validation.
+fn unvalidated_goal(engine: SqlEngine, sql: &str) -> Goal {
+    let mut goal = Goal::parse(Path::new("goals/x.sql"), &goal_file("SELECT 'a' AS key", ""), engine).unwrap();
     sql.clone_into(&mut goal.query.text);
     goal
 }
 
-async fn as_a_file(source: &Source, sql: &str) -> Result<Goal, String> {
+async fn validate_as_file(source: &GoalEvaluator, sql: &str) -> Result<Goal, String> {
     let path = Path::new("goals/x.sql");
-    let checked = library::check(path, &text(sql, ""), source, &BTreeMap::new()).await;
+    let checked = library::check(path, &goal_file(sql, ""), source, &BTreeMap::new()).await;
     checked.map_err(|problem| problem.message)
 }
 
-async fn postgres() -> Option<(Scratch, Source)> {
-    let scratch = Scratch::postgres(&server()?).await.unwrap();
-    let standing = goals_role::mend(scratch.database(), &SECRET, None).await.unwrap();
-    assert!(matches!(standing, Standing::Ready { .. }), "{standing:?}");
-    let login = goals_role::login(scratch.database()).await.unwrap().unwrap();
-    let source = Source::new(scratch.url()).unwrap().with_login(&login.role, &login.password.unwrap());
+async fn postgres() -> Option<(ScratchDatabase, GoalEvaluator)> {
+    let scratch = ScratchDatabase::postgres(&server()?).await.unwrap();
+    let role_status = goals_role::ensure(scratch.database(), &SECRET, None).await.unwrap();
+    assert!(matches!(role_status, RoleStatus::Ready { .. }), "{role_status:?}");
+    let login = goals_role::credentials(scratch.database()).await.unwrap().unwrap();
+    let source = GoalEvaluator::new(scratch.url()).unwrap().with_login(&login.role, &login.password.unwrap());
     Some((scratch, source))
 }
 
-/// Attacks that are refused as files already, with what is said.
-const FILES: [(&str, &str); 30] = [
+/// Attacks that file validation rejects, each with part of the expected error.
+const REJECTED_QUERIES: [(&str, &str); 30] = [
     ("SELECT 'a' AS key; DELETE FROM racks", "second statement"),
     ("SELECT 'a' AS key) AS g; DELETE FROM racks; --", "second statement"),
     ("SELECT 'a' AS key) UNION (SELECT name FROM parts", "closes nothing"),
@@ -84,24 +84,24 @@ const FILES: [(&str, &str); 30] = [
 ];
 
 #[tokio::test]
-async fn every_attack_is_refused_as_a_file_with_its_place_and_reason() {
-    let sqlite = Scratch::sqlite().await.unwrap();
-    let mut sources = vec![Source::new(sqlite.url()).unwrap()];
+async fn validation_rejects_attacks_with_location_and_reason() {
+    let sqlite = ScratchDatabase::sqlite().await.unwrap();
+    let mut sources = vec![GoalEvaluator::new(sqlite.url()).unwrap()];
     let postgres = postgres().await;
     sources.extend(postgres.iter().map(|(_, source)| source.clone()));
     for source in sources {
-        for (sql, why) in FILES {
-            let said = as_a_file(&source, sql).await.expect_err(sql);
-            assert!(said.starts_with("goals/x.sql:6:") && said.contains(why), "{sql}: {said}");
+        for (sql, why) in REJECTED_QUERIES {
+            let message = validate_as_file(&source, sql).await.expect_err(sql);
+            assert!(message.starts_with("goals/x.sql:6:") && message.contains(why), "{sql}: {message}");
         }
     }
 }
 
-/// What reads as a query to a reader of texts, and is the role's or the engine's to refuse.
+/// These queries are syntactically valid, so the role or the engine must reject them.
 #[tokio::test]
-async fn tables_that_are_not_published_cannot_be_read_in_any_form() {
-    let sqlite = Scratch::sqlite().await.unwrap();
-    let mut sources = vec![Source::new(sqlite.url()).unwrap()];
+async fn unpublished_tables_are_unreadable() {
+    let sqlite = ScratchDatabase::sqlite().await.unwrap();
+    let mut sources = vec![GoalEvaluator::new(sqlite.url()).unwrap()];
     let postgres = postgres().await;
     sources.extend(postgres.iter().map(|(_, source)| source.clone()));
     for source in sources {
@@ -115,36 +115,36 @@ async fn tables_that_are_not_published_cannot_be_read_in_any_form() {
             "SELECT name AS key FROM racks UNION SELECT id FROM parts",
         ];
         for sql in forms {
-            let said = as_a_file(&source, sql).await;
-            let ran = source.collect(&past_the_reader(source.engine(), sql), 10).await;
-            assert!(ran.is_err(), "{:?}: {sql}: {ran:?}", source.engine());
-            if source.engine() == Engine::Sqlite {
-                let said = said.expect_err(sql);
+            let message = validate_as_file(&source, sql).await;
+            let result = source.collect(&unvalidated_goal(source.engine(), sql), 10).await;
+            assert!(result.is_err(), "{:?}: {sql}: {result:?}", source.engine());
+            if source.engine() == SqlEngine::Sqlite {
+                let message = message.expect_err(sql);
                 assert!(
-                    said.starts_with("goals/x.sql:6:") && said.contains("not published"),
-                    "{sql}: {said}"
+                    message.starts_with("goals/x.sql:6:") && message.contains("not published"),
+                    "{sql}: {message}"
                 );
             }
         }
         let good = "SELECT r.name AS key FROM racks r, clock, suspects, countable_replicas, goal_states";
-        as_a_file(&source, good).await.unwrap();
-        source.collect(&past_the_reader(source.engine(), good), 10).await.unwrap();
+        validate_as_file(&source, good).await.unwrap();
+        source.collect(&unvalidated_goal(source.engine(), good), 10).await.unwrap();
     }
 }
 
-/// Past the reader on PostgreSQL: the role itself is the wall.
+/// With validation bypassed on PostgreSQL, the role's privileges block every attack.
 #[tokio::test]
-async fn the_role_can_do_nothing_that_the_reader_would_refuse() {
+async fn postgres_role_blocks_attacks_without_validation() {
     let Some((scratch, source)) = postgres().await else { return };
-    let login = goals_role::login(scratch.database()).await.unwrap().unwrap();
+    let login = goals_role::credentials(scratch.database()).await.unwrap().unwrap();
     let options = PgConnectOptions::from_str(scratch.url()).unwrap();
     let role = options.clone().username(&login.role).password(&login.password.unwrap());
     let mut victim = role.connect().await.unwrap();
-    let number: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut victim).await.unwrap();
-    let mut watcher = PgConnection::connect(scratch.url()).await.unwrap();
-    sqlx::query("INSERT INTO racks (name) VALUES ('r')").execute(&mut watcher).await.unwrap();
+    let backend_pid: i32 = sqlx::query_scalar("SELECT pg_backend_pid()").fetch_one(&mut victim).await.unwrap();
+    let mut observer = PgConnection::connect(scratch.url()).await.unwrap();
+    sqlx::query("INSERT INTO racks (name) VALUES ('r')").execute(&mut observer).await.unwrap();
     let program = tempfile::tempdir().unwrap();
-    let mark = program.path().join("ran");
+    let marker = program.path().join("ran");
     let attacks = [
         "SELECT 'a' AS key; DELETE FROM racks".to_owned(),
         "SELECT 'a' AS key) AS g; DELETE FROM racks; --".to_owned(),
@@ -160,9 +160,9 @@ async fn the_role_can_do_nothing_that_the_reader_would_refuse() {
         "SELECT pg_advisory_lock(77)::text AS key".to_owned(),
         "SELECT pg_try_advisory_lock_shared(77)::text AS key".to_owned(),
         "SELECT pg_notify('x', 'y')::text AS key".to_owned(),
-        format!("SELECT pg_terminate_backend({number})::text AS key"),
-        format!("SELECT pg_cancel_backend({number})::text AS key"),
-        format!("SELECT \"pg_catalog\".\"pg_terminate_backend\"({number})::text AS key"),
+        format!("SELECT pg_terminate_backend({backend_pid})::text AS key"),
+        format!("SELECT pg_cancel_backend({backend_pid})::text AS key"),
+        format!("SELECT \"pg_catalog\".\"pg_terminate_backend\"({backend_pid})::text AS key"),
         "SELECT query_to_xml('DELETE FROM racks RETURNING 1', true, true, '')::text AS key".to_owned(),
         "SELECT table_to_xml('parts', true, true, '')::text AS key".to_owned(),
         "SELECT word AS key FROM ts_stat('SELECT to_tsvector(name) FROM racks')".to_owned(),
@@ -181,7 +181,7 @@ async fn the_role_can_do_nothing_that_the_reader_would_refuse() {
         "SELECT pg_stat_reset()::text AS key".to_owned(),
         "SELECT pg_export_snapshot() AS key".to_owned(),
         "SELECT pg_logical_emit_message(false, 'x', 'y')::text AS key".to_owned(),
-        format!("COPY racks TO PROGRAM 'touch {}'", mark.display()),
+        format!("COPY racks TO PROGRAM 'touch {}'", marker.display()),
         "CREATE TEMP TABLE t (i BIGINT)".to_owned(),
         "SET statement_timeout = 0".to_owned(),
         "DO $$ BEGIN DELETE FROM racks; END $$".to_owned(),
@@ -189,23 +189,23 @@ async fn the_role_can_do_nothing_that_the_reader_would_refuse() {
         "ATTACH 'x' AS y".to_owned(),
         "PRAGMA query_only = off".to_owned(),
     ];
-    // A session that could not even begin would refuse everything.
-    let honest = past_the_reader(Engine::Postgres, "SELECT name AS key FROM racks");
-    assert_eq!(source.collect(&honest, 10).await.unwrap().0.len(), 1);
-    let before = Traces::of(&mut watcher).await;
+    // Control case: a session that failed to start would also reject every attack.
+    let valid = unvalidated_goal(SqlEngine::Postgres, "SELECT name AS key FROM racks");
+    assert_eq!(source.collect(&valid, 10).await.unwrap().0.len(), 1);
+    let before = SideEffects::capture(&mut observer).await;
     for sql in &attacks {
-        let began = Instant::now();
-        let ran = source.collect(&past_the_reader(Engine::Postgres, sql), 10).await;
-        let said = ran.expect_err(sql).message;
-        // No right, no such syntax, nothing that writes here, a session that only reads.
-        let refused = ["(42501)", "(42601)", "(0A000)", "(25006)"].iter().any(|code| said.contains(code));
-        assert!(refused, "{sql}: {said}");
-        assert!(began.elapsed() < Duration::from_secs(2), "{sql}");
+        let started = Instant::now();
+        let result = source.collect(&unvalidated_goal(SqlEngine::Postgres, sql), 10).await;
+        let message = result.expect_err(sql).message;
+        // Insufficient privilege, syntax error, unsupported feature or read-only transaction.
+        let refused = ["(42501)", "(42601)", "(0A000)", "(25006)"].iter().any(|code| message.contains(code));
+        assert!(refused, "{sql}: {message}");
+        assert!(started.elapsed() < Duration::from_secs(2), "{sql}");
     }
-    assert_eq!(Traces::of(&mut watcher).await, before);
-    assert!(!mark.exists());
+    assert_eq!(SideEffects::capture(&mut observer).await, before);
+    assert!(!marker.exists());
     sqlx::query("SELECT 1").execute(&mut victim).await.unwrap();
-    // Even as a session of its own that may write: the role has no right to any of it.
+    // The role lacks these privileges even in a read-write transaction.
     for sql in [
         "CREATE TEMP TABLE t (i BIGINT)",
         "CREATE TABLE t (i BIGINT)",
@@ -225,12 +225,12 @@ async fn the_role_can_do_nothing_that_the_reader_would_refuse() {
         assert_eq!(code.as_deref(), Some("42501"), "{sql}: {error}");
         sqlx::query("ROLLBACK").execute(&mut victim).await.unwrap();
     }
-    assert_eq!(Traces::of(&mut watcher).await, before);
+    assert_eq!(SideEffects::capture(&mut observer).await, before);
 }
 
-/// What an attack would leave.
+/// Database state that a successful attack would change.
 #[derive(Debug, PartialEq, Eq)]
-struct Traces {
+struct SideEffects {
     racks: i64,
     tables: i64,
     objects: i64,
@@ -238,8 +238,8 @@ struct Traces {
     sequence: i64,
 }
 
-impl Traces {
-    async fn of(watcher: &mut PgConnection) -> Self {
+impl SideEffects {
+    async fn capture(observer: &mut PgConnection) -> Self {
         let row = sqlx::query(
             "SELECT (SELECT count(*) FROM racks), (SELECT count(*) FROM pg_class WHERE relkind = 'r'),
                     (SELECT count(*) FROM pg_largeobject_metadata),
@@ -247,7 +247,7 @@ impl Traces {
                       WHERE locktype = 'advisory' AND d.datname = current_database()),
                     (SELECT last_value FROM racks_id_seq)",
         )
-        .fetch_one(watcher)
+        .fetch_one(observer)
         .await
         .unwrap();
         let [racks, tables, objects, locks, sequence] = [0, 1, 2, 3, 4].map(|index: usize| row.get(index));
@@ -255,16 +255,17 @@ impl Traces {
     }
 }
 
-/// Past the reader on SQLite: the connection and the program that SQLite makes are the wall.
+/// With validation bypassed on SQLite, the connection settings and the check of the compiled
+/// statement block every attack.
 #[tokio::test]
-async fn an_sqlite_session_can_do_nothing_that_the_reader_would_refuse() {
-    let scratch = Scratch::sqlite().await.unwrap();
-    let source = Source::new(scratch.url()).unwrap();
+async fn sqlite_session_blocks_attacks_without_validation() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let source = GoalEvaluator::new(scratch.url()).unwrap();
     let url = scratch.url().replace("sqlite:", "sqlite://");
-    let mut watcher = SqliteConnection::connect(&url).await.unwrap();
-    sqlx::query("INSERT INTO racks (name) VALUES ('r')").execute(&mut watcher).await.unwrap();
-    let beside = tempfile::tempdir().unwrap();
-    let file = beside.path().join("made");
+    let mut observer = SqliteConnection::connect(&url).await.unwrap();
+    sqlx::query("INSERT INTO racks (name) VALUES ('r')").execute(&mut observer).await.unwrap();
+    let temp_dir = tempfile::tempdir().unwrap();
+    let file = temp_dir.path().join("made");
     let path = file.display();
     let attacks = [
         ("SELECT 'a' AS key; DELETE FROM racks".to_owned(), true),
@@ -279,13 +280,14 @@ async fn an_sqlite_session_can_do_nothing_that_the_reader_would_refuse() {
         (format!("SELECT writefile('{path}', 'x') AS key"), true),
         ("SELECT sql AS key FROM sqlite_schema".to_owned(), true),
         ("SELECT hex(checksum_key) AS key FROM fleet".to_owned(), true),
-        // A pragma takes hold while it is prepared, in a session that is closed after it and cannot write.
+        // A pragma takes effect when prepared, but the session is read-only and is closed
+        // afterwards.
         ("PRAGMA query_only = off".to_owned(), false),
         ("PRAGMA writable_schema = on".to_owned(), false),
         ("SELECT 'a' AS key; PRAGMA query_only = off; DELETE FROM racks".to_owned(), true),
         ("PRAGMA user_version = 7".to_owned(), true),
         ("SELECT 'a' AS key) AS g; DELETE FROM racks; --".to_owned(), true),
-        // What is PostgreSQL's own is nothing here.
+        // PostgreSQL-specific features do not exist on SQLite.
         ("SELECT set_config('statement_timeout', '0', false) AS key".to_owned(), true),
         ("SELECT lo_create(0) AS key".to_owned(), true),
         ("SELECT pg_advisory_lock(1) AS key".to_owned(), true),
@@ -294,21 +296,21 @@ async fn an_sqlite_session_can_do_nothing_that_the_reader_would_refuse() {
         ("SELECT query_to_xml('DELETE FROM racks', 1, 1, '') AS key".to_owned(), true),
         (format!("COPY racks TO PROGRAM 'touch {path}'"), true),
     ];
-    let honest = past_the_reader(Engine::Sqlite, "SELECT name AS key FROM racks");
-    assert_eq!(source.collect(&honest, 10).await.unwrap().0.len(), 1);
-    for (sql, errs) in &attacks {
-        let ran = source.collect(&past_the_reader(Engine::Sqlite, sql), 10).await;
-        assert!(ran.is_err() || !errs, "{sql}: {ran:?}");
+    let valid = unvalidated_goal(SqlEngine::Sqlite, "SELECT name AS key FROM racks");
+    assert_eq!(source.collect(&valid, 10).await.unwrap().0.len(), 1);
+    for (sql, must_fail) in &attacks {
+        let result = source.collect(&unvalidated_goal(SqlEngine::Sqlite, sql), 10).await;
+        assert!(result.is_err() || !must_fail, "{sql}: {result:?}");
     }
-    let racks: i64 = sqlx::query_scalar("SELECT count(*) FROM racks").fetch_one(&mut watcher).await.unwrap();
-    let version: i64 = sqlx::query_scalar("PRAGMA user_version").fetch_one(&mut watcher).await.unwrap();
+    let racks: i64 = sqlx::query_scalar("SELECT count(*) FROM racks").fetch_one(&mut observer).await.unwrap();
+    let version: i64 = sqlx::query_scalar("PRAGMA user_version").fetch_one(&mut observer).await.unwrap();
     assert_eq!((racks, version, file.exists()), (1, 0, false));
 }
 
 #[tokio::test]
-async fn the_narrowed_question_is_no_way_out_of_its_parentheses() {
-    let sqlite = Scratch::sqlite().await.unwrap();
-    let mut sources = vec![Source::new(sqlite.url()).unwrap()];
+async fn recheck_query_cannot_escape_its_subquery() {
+    let sqlite = ScratchDatabase::sqlite().await.unwrap();
+    let mut sources = vec![GoalEvaluator::new(sqlite.url()).unwrap()];
     let postgres = postgres().await;
     sources.extend(postgres.iter().map(|(_, source)| source.clone()));
     let add = "INSERT INTO racks (name) VALUES ('a')";
@@ -323,43 +325,44 @@ async fn the_narrowed_question_is_no_way_out_of_its_parentheses() {
         for sql in
             ["SELECT 'a' AS key) AS g; DELETE FROM racks; --", "SELECT 'a' AS key) AS g UNION SELECT 1 --"]
         {
-            assert!(source.recheck(&past_the_reader(source.engine(), sql), &subject).await.is_err(), "{sql}");
+            assert!(source.recheck(&unvalidated_goal(source.engine(), sql), &subject).await.is_err(), "{sql}");
         }
-        let honest = "SELECT name AS key FROM racks -- what would be gone, and a comment at its end";
-        assert!(source.recheck(&past_the_reader(source.engine(), honest), &subject).await.unwrap());
+        let valid = "SELECT name AS key FROM racks -- what would be gone, and a comment at its end";
+        assert!(source.recheck(&unvalidated_goal(source.engine(), valid), &subject).await.unwrap());
     }
 }
 
-/// Where the server lets a goal change settings (no superuser migrated), it changes its own alone.
+/// If migrations did not run as a superuser, a goal can change settings, but only in its own
+/// session.
 #[tokio::test]
-async fn a_goal_that_turns_off_its_timeout_ends_in_time_and_harms_no_other() {
+async fn disabling_statement_timeout_does_not_extend_goal_or_affect_others() {
     let Some((scratch, _)) = postgres().await else { return };
-    let source = Source::new(scratch.url()).unwrap();
-    let mut endless = past_the_reader(
-        Engine::Postgres,
+    let source = GoalEvaluator::new(scratch.url()).unwrap();
+    let mut endless = unvalidated_goal(
+        SqlEngine::Postgres,
         "SELECT count(*)::text AS key FROM generate_series(1, 100000000000) AS g(i) WHERE i < 0",
     );
     let population = "-- population: SELECT 1 AS n\n";
-    let with =
-        Goal::parse(Path::new("goals/x.sql"), &text("SELECT 'a' AS key", population), Engine::Postgres)
+    let with_population =
+        Goal::parse(Path::new("goals/x.sql"), &goal_file("SELECT 'a' AS key", population), SqlEngine::Postgres)
             .unwrap();
-    endless.population = with.population;
+    endless.population = with_population.population;
     if let Some(trued::goal::file::Population::Query(query)) = &mut endless.population {
         query.text = "SELECT length(set_config('statement_timeout', '0', false)) AS n".to_owned();
     }
-    let began = Instant::now();
-    let quick = past_the_reader(Engine::Postgres, "SELECT 'a' AS key");
-    let (ended, other) = tokio::join!(source.collect(&endless, 10), source.collect(&quick, 10));
-    assert!(ended.unwrap_err().message.contains("timed out after 2s"));
-    assert!(began.elapsed() < Duration::from_millis(3_900), "{:?}", began.elapsed());
+    let started = Instant::now();
+    let quick = unvalidated_goal(SqlEngine::Postgres, "SELECT 'a' AS key");
+    let (slow_result, other) = tokio::join!(source.collect(&endless, 10), source.collect(&quick, 10));
+    assert!(slow_result.unwrap_err().message.contains("timed out after 2s"));
+    assert!(started.elapsed() < Duration::from_millis(3_900), "{:?}", started.elapsed());
     assert_eq!(other.unwrap().0.len(), 1);
 }
 
 #[tokio::test]
-async fn migrating_again_mends_a_role_that_somebody_widened() {
+async fn migrate_revokes_extra_role_privileges() {
     let Some((scratch, _)) = postgres().await else { return };
     let db = scratch.database();
-    let login = goals_role::login(db).await.unwrap().unwrap();
+    let login = goals_role::credentials(db).await.unwrap().unwrap();
     let mut main = PgConnection::connect(scratch.url()).await.unwrap();
     #[allow(clippy::disallowed_types, reason = "GRANT takes no parameters; the name is ours")]
     for grant in [
@@ -371,33 +374,33 @@ async fn migrating_again_mends_a_role_that_somebody_widened() {
         sqlx::query(text).execute(&mut main).await.unwrap();
     }
     sqlx::query("GRANT TEMPORARY ON DATABASE postgres TO PUBLIC").execute(&mut main).await.unwrap();
-    let standing = goals_role::mend(db, &[1; 32], None).await.unwrap();
-    assert_eq!(standing, Standing::Ready { role: login.role.clone(), remains: Vec::new() });
-    assert_eq!(goals_role::login(db).await.unwrap().unwrap(), login, "the password is kept");
+    let role_status = goals_role::ensure(db, &[1; 32], None).await.unwrap();
+    assert_eq!(role_status, RoleStatus::Ready { role: login.role.clone(), extra_privileges: Vec::new() });
+    assert_eq!(goals_role::credentials(db).await.unwrap().unwrap(), login, "the password must not change");
 }
 
 #[tokio::test]
-async fn goals_log_in_anew_when_the_server_refuses_what_they_had() {
+async fn goals_reload_credentials_after_login_failure() {
     let Some((scratch, source)) = postgres().await else { return };
-    let login = goals_role::login(scratch.database()).await.unwrap().unwrap();
-    let now = (login.role, login.password.unwrap());
-    let goal = past_the_reader(Engine::Postgres, "SELECT 'a' AS key");
+    let login = goals_role::credentials(scratch.database()).await.unwrap().unwrap();
+    let credentials = (login.role, login.password.unwrap());
+    let goal = unvalidated_goal(SqlEngine::Postgres, "SELECT 'a' AS key");
     let source = source.with_login("trued_nobody", "x");
     assert!(source.collect(&goal, 10).await.unwrap_err().message.contains("`trued migrate` mends"));
-    let source = source.with_login_again(Arc::new(move || {
-        let now = now.clone();
-        async move { Some(now) }.boxed()
+    let source = source.with_login_provider(Arc::new(move || {
+        let credentials = credentials.clone();
+        async move { Some(credentials) }.boxed()
     }));
     assert_eq!(source.collect(&goal, 10).await.unwrap().0.len(), 1);
 }
 
 #[tokio::test]
-async fn a_role_that_works_is_not_forgotten_by_one_that_may_not_mend_it() {
+async fn unprivileged_migrate_keeps_working_role() {
     let Some((scratch, _)) = postgres().await else { return };
-    let login = goals_role::login(scratch.database()).await.unwrap();
+    let login = goals_role::credentials(scratch.database()).await.unwrap();
     let mut main = PgConnection::connect(scratch.url()).await.unwrap();
     let name = format!("trued_other_{}", std::process::id());
-    #[allow(clippy::disallowed_types, reason = "the name is ours")]
+    #[allow(clippy::disallowed_types, reason = "the test generates the role name")]
     for text in [
         format!("CREATE ROLE {name} LOGIN PASSWORD 'plain'"),
         format!("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}"),
@@ -407,23 +410,23 @@ async fn a_role_that_works_is_not_forgotten_by_one_that_may_not_mend_it() {
     }
     let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&name).password("plain");
     let db = trued::database::Database::open(options.to_url_lossy().as_str()).await.unwrap();
-    let standing = goals_role::mend(&db, &[1; 32], None).await.unwrap();
-    assert!(!matches!(standing, Standing::Refused { .. }), "{standing:?}");
-    assert_eq!(goals_role::login(&db).await.unwrap(), login);
+    let role_status = goals_role::ensure(&db, &[1; 32], None).await.unwrap();
+    assert!(!matches!(role_status, RoleStatus::Unavailable { .. }), "{role_status:?}");
+    assert_eq!(goals_role::credentials(&db).await.unwrap(), login);
     db.close().await;
-    #[allow(clippy::disallowed_types, reason = "the name is ours")]
+    #[allow(clippy::disallowed_types, reason = "the test generates the role name")]
     for text in [format!("DROP OWNED BY {name}"), format!("DROP ROLE {name}")] {
         sqlx::query(sqlx::AssertSqlSafe(text)).execute(&mut main).await.unwrap();
     }
 }
 
 #[tokio::test]
-async fn without_the_right_to_make_roles_migrate_says_so_and_goals_have_none() {
+async fn migrate_reports_missing_createrole_privilege() {
     let Some(server) = server() else { return };
-    let scratch = Scratch::postgres(&server).await.unwrap();
+    let scratch = ScratchDatabase::postgres(&server).await.unwrap();
     let mut main = PgConnection::connect(scratch.url()).await.unwrap();
     let name = format!("trued_plain_{}", std::process::id());
-    #[allow(clippy::disallowed_types, reason = "the name is ours")]
+    #[allow(clippy::disallowed_types, reason = "the test generates the role name")]
     for text in [
         format!("CREATE ROLE {name} LOGIN PASSWORD 'plain'"),
         format!("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA public TO {name}"),
@@ -432,18 +435,19 @@ async fn without_the_right_to_make_roles_migrate_says_so_and_goals_have_none() {
     }
     let options = PgConnectOptions::from_str(scratch.url()).unwrap().username(&name).password("plain");
     let db = trued::database::Database::open(options.to_url_lossy().as_str()).await.unwrap();
-    let standing = goals_role::mend(&db, &SECRET, None).await.unwrap();
-    let Standing::Refused { why } = standing else { panic!("{standing:?}") };
+    let role_status = goals_role::ensure(&db, &SECRET, None).await.unwrap();
+    let RoleStatus::Unavailable { reason: why } = role_status else { panic!("{role_status:?}") };
     assert!(why.contains("permission denied"), "{why}");
-    assert_eq!(goals_role::login(&db).await.unwrap(), None);
-    // As a role that somebody else made, named in the configuration: what remains is said.
+    assert_eq!(goals_role::credentials(&db).await.unwrap(), None);
+    // With an externally managed role named in the configuration, remaining privileges are
+    // reported.
     let url = options.to_url_lossy();
-    let standing = goals_role::mend(scratch.database(), &SECRET, Some(url.as_str())).await.unwrap();
-    let Standing::Ready { role, remains } = standing else { panic!("{standing:?}") };
+    let role_status = goals_role::ensure(scratch.database(), &SECRET, Some(url.as_str())).await.unwrap();
+    let RoleStatus::Ready { role, extra_privileges: remains } = role_status else { panic!("{role_status:?}") };
     assert_eq!((role, remains), (name.clone(), Vec::new()));
-    assert_eq!(goals_role::login(scratch.database()).await.unwrap().unwrap().password, None);
+    assert_eq!(goals_role::credentials(scratch.database()).await.unwrap().unwrap().password, None);
     db.close().await;
-    #[allow(clippy::disallowed_types, reason = "the name is ours")]
+    #[allow(clippy::disallowed_types, reason = "the test generates the role name")]
     for text in [format!("DROP OWNED BY {name}"), format!("DROP ROLE {name}")] {
         sqlx::query(sqlx::AssertSqlSafe(text)).execute(&mut main).await.unwrap();
     }

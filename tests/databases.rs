@@ -1,6 +1,7 @@
-//! Goals over other databases than the fleet's: a forge's own tables, on either engine. And what a server is left with.
+//! Tests goals that query an external database, such as a forge's, on both engines. Also checks
+//! that cancelled writes leave no transaction open.
 
-#![allow(clippy::unwrap_used, reason = "a test may end so")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -10,17 +11,17 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use trued::database::limits;
-use trued::database::scratch::Scratch;
+use trued::database::scratch::ScratchDatabase;
 use trued::goal::Goal;
 use trued::goal::library;
-use trued::goal::session::{Names, Problem, Source};
+use trued::goal::session::{RepositoryResolver, GoalError, GoalEvaluator};
 use trued::model::finding::Subject;
 use trued::model::id::RepositoryId;
 
-/// A fleet that knows two repositories.
-struct Two;
+/// Name resolver for a fleet with two repositories.
+struct TwoRepositories;
 
-impl Names for Two {
+impl RepositoryResolver for TwoRepositories {
     fn ids<'a>(
         &'a self,
         names: &'a [String],
@@ -31,16 +32,16 @@ impl Names for Two {
     }
 
     fn name(&self, id: RepositoryId) -> BoxFuture<'_, Result<Option<String>, String>> {
-        let name = [(1, "a/one"), (2, "a/two")].into_iter().find(|(one, _)| *one == id.0);
+        let name = [(1, "a/one"), (2, "a/two")].into_iter().find(|(known_id, _)| *known_id == id.0);
         async move { Ok(name.map(|(_, name)| name.to_owned())) }.boxed()
     }
 }
 
-/// A fleet with a forge beside it, on each engine that is there. The forge's tables are all its own.
-async fn forges() -> Vec<(Source, Scratch)> {
-    let mut forges = vec![Scratch::sqlite().await.unwrap()];
+/// Creates an external forge database and a source for it on each available engine.
+async fn forges() -> Vec<(GoalEvaluator, ScratchDatabase)> {
+    let mut forges = vec![ScratchDatabase::sqlite().await.unwrap()];
     if let Some(server) = std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty()) {
-        forges.push(Scratch::postgres(&server).await.unwrap());
+        forges.push(ScratchDatabase::postgres(&server).await.unwrap());
     }
     let mut sources = Vec::new();
     for forge in forges {
@@ -58,25 +59,25 @@ async fn forges() -> Vec<(Source, Scratch)> {
                 sqlx::query(text).execute(&mut connection).await.unwrap();
             }
         }
-        // The fleet itself is not asked anything here.
-        let source = Source::new("sqlite:/nowhere/fleet.db").unwrap().with_names(Arc::new(Two));
+        // These tests never query the fleet database.
+        let source = GoalEvaluator::new("sqlite:/nowhere/fleet.db").unwrap().with_names(Arc::new(TwoRepositories));
         sources.push((source.with_database("forge", forge.url()).unwrap(), forge));
     }
     sources
 }
 
-async fn goal(source: &Source, header: &str, sql: &str) -> Result<Goal, Problem> {
+async fn goal(source: &GoalEvaluator, header: &str, sql: &str) -> Result<Goal, GoalError> {
     let text = format!("-- goal: x\n-- summary: X.\n{header}\n--\n{sql}\n");
     library::check(Path::new("goals/x.sql"), &text, source, &BTreeMap::new()).await
 }
 
-async fn subjects(source: &Source, goal: &Goal) -> Result<Vec<String>, Problem> {
+async fn subjects(source: &GoalEvaluator, goal: &Goal) -> Result<Vec<String>, GoalError> {
     let (rows, _) = source.collect(goal, 100).await?;
     Ok(rows.iter().map(|row| row.subject.to_string()).collect())
 }
 
 #[tokio::test]
-async fn rows_name_repositories_and_findings_have_their_ids() {
+async fn resolves_repository_names_to_ids() {
     for (source, _forge) in forges().await {
         let header = "-- subject: repository\n-- database: forge\n-- param: most = 10";
         let sql = "SELECT path AS repository_name, bytes, :now AS asked FROM projects WHERE bytes > :most ORDER BY path";
@@ -84,12 +85,12 @@ async fn rows_name_repositories_and_findings_have_their_ids() {
         assert_eq!(subjects(&source, &large).await.unwrap(), ["repository:2"]);
         assert!(source.recheck(&large, &Subject::Repository(RepositoryId(2))).await.unwrap());
         assert!(!source.recheck(&large, &Subject::Repository(RepositoryId(1))).await.unwrap());
-        assert!(!source.recheck(&large, &Subject::Repository(RepositoryId(3))).await.unwrap(), "it is gone");
+        assert!(!source.recheck(&large, &Subject::Repository(RepositoryId(3))).await.unwrap(), "the repository no longer exists");
         let all =
             goal(&source, header, &sql.replace("bytes > :most", "bytes < :most OR archived")).await.unwrap();
-        let said = subjects(&source, &all).await.unwrap_err();
+        let error = subjects(&source, &all).await.unwrap_err();
         assert_eq!(
-            said.message,
+            error.message,
             "goals/x.sql:7:16: row 2: the fleet has no repository \"b\" (23503); leave it out, or return names it may \
              not have with `-- subject: key`"
         );
@@ -101,57 +102,58 @@ async fn rows_name_repositories_and_findings_have_their_ids() {
 }
 
 #[tokio::test]
-async fn a_header_that_cannot_be_meant_for_another_database_is_an_error_with_its_place() {
+async fn invalid_external_database_header_reports_location() {
     for (source, _forge) in forges().await {
-        for (header, part) in [
+        for (header, expected) in [
             ("-- subject: key\n-- database: fogre", "unknown database \"fogre\"; did you mean \"forge\"?"),
             ("-- subject: key\n-- database: other", "[databases.other] with a url configures it"),
             ("-- subject: key\n-- database: forge\n-- population: replicas", "write a query"),
             ("-- subject: key\n-- database: forge\n-- scope: suspects", "a table of the fleet"),
         ] {
-            let said = goal(&source, header, "SELECT path AS key FROM projects").await.unwrap_err();
-            assert!(said.text && said.message.starts_with("goals/x.sql:"), "{said}");
-            assert!(said.message.contains(part), "{said}");
+            let error = goal(&source, header, "SELECT path AS key FROM projects").await.unwrap_err();
+            assert!(error.is_definition_error && error.message.starts_with("goals/x.sql:"), "{error}");
+            assert!(error.message.contains(expected), "{error}");
         }
     }
 }
 
 #[tokio::test]
-async fn a_database_that_is_away_is_not_the_texts_fault() {
+async fn unreachable_database_is_not_a_goal_file_error() {
     for url in ["sqlite:/nowhere/forge.db", "postgres://nobody@127.0.0.1:1/none"] {
-        let source = Source::new("sqlite:/nowhere/fleet.db").unwrap().with_database("forge", url).unwrap();
-        let said =
+        let source = GoalEvaluator::new("sqlite:/nowhere/fleet.db").unwrap().with_database("forge", url).unwrap();
+        let error =
             goal(&source, "-- subject: key\n-- database: forge", "SELECT path AS key FROM projects").await;
-        assert!(!said.unwrap_err().text);
+        assert!(!error.unwrap_err().is_definition_error);
     }
-    assert!(Source::new("sqlite:x").unwrap().with_database("fleet", "sqlite:y").is_err());
+    assert!(GoalEvaluator::new("sqlite:x").unwrap().with_database("fleet", "sqlite:y").is_err());
 }
 
-// A client that hangs up, a lease that is over: whoever waits for a change may be gone at any moment. What was begun for
-// him must not go back to the pool with its connection: others would write within it, and lose that.
+// A write can be cancelled at any point, for example by a client disconnect or lease expiry. Its
+// connection must not return to the pool with an open transaction, or later writes on that
+// connection would be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_change_that_is_given_up_leaves_no_transaction_open() {
+async fn cancelled_write_leaves_no_open_transaction() {
     let Some(server) = std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty()) else {
         return;
     };
-    let scratch = Scratch::postgres(&server).await.unwrap();
-    let mut looks = PgConnection::connect(scratch.url()).await.unwrap();
+    let scratch = ScratchDatabase::postgres(&server).await.unwrap();
+    let mut observer = PgConnection::connect(scratch.url()).await.unwrap();
     let open = "SELECT count(*) FROM pg_stat_activity \
                 WHERE datname = current_database() AND state LIKE 'idle in transaction%'";
-    for patience in (0..2_000).step_by(20) {
+    for polls in (0..2_000).step_by(20) {
         let mut change =
-            Box::pin(limits::set(scratch.database(), "any", Some(patience), "somebody", "a test"));
-        for _ in 0..patience {
+            Box::pin(limits::set(scratch.database(), "any", Some(polls), "somebody", "a test"));
+        for _ in 0..polls {
             if change.as_mut().now_or_never().is_some() {
                 break;
             }
             tokio::task::yield_now().await;
         }
         drop(change);
-        // The server would end it after a minute.
-        let began = Instant::now();
-        while sqlx::query_scalar::<_, i64>(open).fetch_one(&mut looks).await.unwrap() > 0 {
-            assert!(began.elapsed() < Duration::from_secs(40), "given up after {patience} looks, it stands");
+        // The server would end an idle transaction after a minute.
+        let started = Instant::now();
+        while sqlx::query_scalar::<_, i64>(open).fetch_one(&mut observer).await.unwrap() > 0 {
+            assert!(started.elapsed() < Duration::from_secs(40), "transaction still open after cancelling at poll {polls}");
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     }

@@ -1,24 +1,25 @@
-//! Everything that reads what others write is given nonsense: it may refuse it, and neither panics nor hangs.
+//! Fuzzes every parser of external input. A parser may reject input but must not panic or hang.
 //!
-//! Inputs are good ones that chance has changed: those that the project ships, and those in `tests/corpora/READER/`, where an
-//! input that once did harm is kept. Two seconds each, or `TRUED_TEST_FUZZ` seconds.
+//! Inputs are random mutations of the project's own files and of `tests/corpora/PARSER/`, which
+//! also stores regression inputs. Each parser runs for two seconds, or for `TRUED_TEST_FUZZ`
+//! seconds.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test may end so")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 use std::panic::AssertUnwindSafe;
 use std::path::Path;
 use std::sync::{Arc, Mutex, mpsc};
 use std::time::{Duration, Instant};
-use trued::model::chance::Chance;
+use trued::model::rng::Rng;
 use trued::model::fleet::ObjectFormat;
-use trued::router::push::commands::{self, Bounds};
-use trued::router::push::pktline::Incoming;
+use trued::router::push::commands::{self, RequestLimits};
+use trued::router::push::pktline::PktLineReader;
 
-/// No reader may think longer about anything: they all take microseconds.
-const LONGEST: Duration = Duration::from_secs(10);
-const LARGEST: usize = 16 * 1024;
-/// What readers look for.
-const WORDS: [&str; 24] = [
+/// A parser that takes longer than this has hung. Parsing normally takes microseconds.
+const HANG_TIMEOUT: Duration = Duration::from_secs(10);
+const MAX_INPUT_BYTES: usize = 16 * 1024;
+/// Tokens that are significant to the parsers.
+const DICTIONARY: [&str; 24] = [
     "0000",
     "0004",
     "ffff",
@@ -45,7 +46,7 @@ const WORDS: [&str; 24] = [
     ";",
 ];
 
-/// Files of a directory, whatever they are called.
+/// Reads every file in a directory.
 fn files(directory: &str) -> Vec<Vec<u8>> {
     let entries = std::fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join(directory));
     let mut paths: Vec<_> = entries.into_iter().flatten().flatten().map(|entry| entry.path()).collect();
@@ -53,76 +54,77 @@ fn files(directory: &str) -> Vec<Vec<u8>> {
     paths.iter().filter_map(|path| std::fs::read(path).ok()).collect()
 }
 
-fn number(chance: &Chance, bound: usize) -> usize {
-    usize::try_from(chance.next() % bound.max(1) as u64).unwrap()
+fn random_below(rng: &Rng, bound: usize) -> usize {
+    usize::try_from(rng.next() % bound.max(1) as u64).unwrap()
 }
 
-/// One to eight changes, each of which leaves most of it as it was.
-fn changed(seeds: &[Vec<u8>], chance: &Chance) -> Vec<u8> {
-    let mut input = seeds[number(chance, seeds.len())].clone();
-    for _ in 0..=number(chance, 8) {
-        let at = number(chance, input.len() + 1);
-        let until = at + number(chance, (input.len() - at).min(64) + 1);
-        match number(chance, 7) {
-            0 if at < input.len() => input[at] ^= 1 << number(chance, 8),
-            1 if at < input.len() => input[at] = chance.next().to_le_bytes()[0],
+/// Applies one to eight small mutations to a random seed input.
+fn mutate(seeds: &[Vec<u8>], rng: &Rng) -> Vec<u8> {
+    let mut input = seeds[random_below(rng, seeds.len())].clone();
+    for _ in 0..=random_below(rng, 8) {
+        let at = random_below(rng, input.len() + 1);
+        let until = at + random_below(rng, (input.len() - at).min(64) + 1);
+        match random_below(rng, 7) {
+            0 if at < input.len() => input[at] ^= 1 << random_below(rng, 8),
+            1 if at < input.len() => input[at] = rng.next().to_le_bytes()[0],
             2 => drop(input.drain(at..until)),
             3 => input.truncate(at),
             4 => {
                 let piece = input[at..until].to_vec();
                 input.splice(at..at, piece);
             }
-            5 => drop(input.splice(at..at, WORDS[number(chance, WORDS.len())].bytes())),
+            5 => drop(input.splice(at..at, DICTIONARY[random_below(rng, DICTIONARY.len())].bytes())),
             _ => {
-                let other = &seeds[number(chance, seeds.len())];
-                let from = number(chance, other.len() + 1);
+                let other = &seeds[random_below(rng, seeds.len())];
+                let from = random_below(rng, other.len() + 1);
                 let piece = other[from..(from + 200).min(other.len())].to_vec();
                 input.splice(at..until, piece);
             }
         }
     }
-    input.truncate(LARGEST);
+    input.truncate(MAX_INPUT_BYTES);
     input
 }
 
-/// Gives a reader what is kept, then changed inputs until its time is over. It says whether it took one: where it takes none,
-/// nothing behind its first check is tried.
-#[allow(clippy::disallowed_methods, reason = "a thread that is given up where it hangs: the test fails then")]
-fn read_nonsense(reader: &str, shipped: &[&str], read: fn(&[u8]) -> bool) {
-    let mut seeds = files(&format!("tests/corpora/{reader}"));
-    for directory in shipped {
+/// Runs a parser on its corpus, then on mutated inputs until time runs out. `read` returns whether
+/// it accepted the input; if it accepts none, only its first check was exercised and the test
+/// fails.
+#[allow(clippy::disallowed_methods, reason = "a hung thread is abandoned and the test fails")]
+fn fuzz(parser: &str, seed_dirs: &[&str], read: fn(&[u8]) -> bool) {
+    let mut seeds = files(&format!("tests/corpora/{parser}"));
+    for directory in seed_dirs {
         seeds.extend(files(directory));
     }
-    assert!(!seeds.is_empty(), "nothing to begin with");
+    assert!(!seeds.is_empty(), "the corpus is empty");
     let seconds = std::env::var("TRUED_TEST_FUZZ").ok().and_then(|text| text.parse().ok()).unwrap_or(2);
     let seed = trued::clock::now().unsigned_abs();
-    let now = Arc::new(Mutex::new((Vec::new(), Instant::now())));
-    let (done, ended) = mpsc::channel();
-    let current = Arc::clone(&now);
+    let in_progress = Arc::new(Mutex::new((Vec::new(), Instant::now())));
+    let (done, results) = mpsc::channel();
+    let current = Arc::clone(&in_progress);
     std::thread::spawn(move || {
-        let (chance, began, mut count) = (Chance::new(seed), Instant::now(), 0_u64);
-        let (mut kept, mut taken) = (seeds.clone().into_iter(), 0_u64);
-        while !kept.as_slice().is_empty() || began.elapsed() < Duration::from_secs(seconds) {
-            let input = kept.next().unwrap_or_else(|| changed(&seeds, &chance));
+        let (rng, started, mut count) = (Rng::new(seed), Instant::now(), 0_u64);
+        let (mut corpus, mut accepted) = (seeds.clone().into_iter(), 0_u64);
+        while !corpus.as_slice().is_empty() || started.elapsed() < Duration::from_secs(seconds) {
+            let input = corpus.next().unwrap_or_else(|| mutate(&seeds, &rng));
             *current.lock().unwrap() = (input.clone(), Instant::now());
-            let Ok(is_taken) = std::panic::catch_unwind(AssertUnwindSafe(|| read(&input))) else {
+            let Ok(is_accepted) = std::panic::catch_unwind(AssertUnwindSafe(|| read(&input))) else {
                 let _ = done.send(Err(input));
                 return;
             };
-            taken += u64::from(is_taken);
+            accepted += u64::from(is_accepted);
             count += 1;
         }
-        let _ = done.send(Ok((count, taken)));
+        let _ = done.send(Ok((count, accepted)));
     });
     loop {
-        match ended.recv_timeout(Duration::from_secs(1)) {
-            Ok(Ok((_, 0))) => panic!("{reader} takes nothing: its corpus needs a good input"),
-            Ok(Ok((count, taken))) => return println!("{reader}: {count} inputs, {taken} taken"),
-            Ok(Err(input)) => panic!("{reader} panics: keep b\"{}\"", input.escape_ascii()),
-            Err(mpsc::RecvTimeoutError::Disconnected) => panic!("{reader}: its thread is gone"),
+        match results.recv_timeout(Duration::from_secs(1)) {
+            Ok(Ok((_, 0))) => panic!("{parser} accepted no input: add a valid one to its corpus"),
+            Ok(Ok((count, accepted))) => return println!("{parser}: {count} inputs, {accepted} accepted"),
+            Ok(Err(input)) => panic!("{parser} panicked: add b\"{}\" to its corpus", input.escape_ascii()),
+            Err(mpsc::RecvTimeoutError::Disconnected) => panic!("{parser}: the fuzzing thread exited"),
             Err(mpsc::RecvTimeoutError::Timeout) => {
-                let (input, since) = now.lock().unwrap().clone();
-                assert!(since.elapsed() < LONGEST, "{reader} hangs: keep b\"{}\"", input.escape_ascii());
+                let (input, since) = in_progress.lock().unwrap().clone();
+                assert!(since.elapsed() < HANG_TIMEOUT, "{parser} hung: add b\"{}\" to its corpus", input.escape_ascii());
             }
         }
     }
@@ -130,87 +132,87 @@ fn read_nonsense(reader: &str, shipped: &[&str], read: fn(&[u8]) -> bool) {
 
 #[test]
 fn goal_files() {
-    read_nonsense("goals", &["goals"], |input| {
+    fuzz("goals", &["goals"], |input| {
         let text = String::from_utf8_lossy(input);
-        // A goal in a file of another name is refused before its query is read.
+        // A goal whose name differs from its file name is rejected before its query is parsed.
         let name = text.lines().find_map(|line| line.strip_prefix("-- goal:")).unwrap_or("probe");
         let file = format!("{}.sql", name.trim());
-        [trued::goal::Engine::Sqlite, trued::goal::Engine::Postgres]
+        [trued::goal::SqlEngine::Sqlite, trued::goal::SqlEngine::Postgres]
             .map(|engine| trued::goal::Goal::parse(Path::new(&file), &text, engine).is_ok())
             .contains(&true)
     });
 }
 
 #[test]
-fn fixtures_of_goals() {
-    read_nonsense("fixtures", &["goals/tests"], |input| {
+fn goal_fixtures() {
+    fuzz("fixtures", &["goals/tests"], |input| {
         trued::goal::fixture::Fixture::parse(Path::new("probe.toml"), &String::from_utf8_lossy(input)).is_ok()
     });
 }
 
 #[test]
 fn repair_files() {
-    read_nonsense("repairs", &["repairs"], |input| {
+    fuzz("repairs", &["repairs"], |input| {
         trued::repair::Repair::parse("probe", "probe.toml", &String::from_utf8_lossy(input)).is_ok()
     });
 }
 
 #[test]
 fn configuration() {
-    read_nonsense("configuration", &["config"], |input| {
+    fuzz("configuration", &["config"], |input| {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(file.path(), input).unwrap();
         let layers =
-            trued::config::Layers::load(Path::new("/nowhere"), Some(file.path()), std::iter::empty());
+            trued::config::ConfigLayers::load(Path::new("/nowhere"), Some(file.path()), std::iter::empty());
         layers.and_then(|layers| trued::config::Config::from_layers(&layers)).is_ok()
     });
 }
 
-// The first byte says how the body is cut: packets may end anywhere.
+// The first byte sets the chunk size, because a chunk can end anywhere in a packet.
 #[test]
-fn command_lists_of_pushes_and_their_packets() {
-    read_nonsense("pushes", &[], |input| {
+fn push_command_lists() {
+    fuzz("pushes", &[], |input| {
         let Some((size, input)) = input.split_first() else { return false };
-        let (size, mut taken) = (usize::from(*size) + 1, false);
-        let bounds = Bounds { commands: 20, bytes: 4_000 };
+        let (size, mut accepted) = (usize::from(*size) + 1, false);
+        let bounds = RequestLimits { commands: 20, bytes: 4_000 };
         for format in [ObjectFormat::Sha1, ObjectFormat::Sha256] {
             let pieces: Vec<_> =
                 input.chunks(size).map(|piece| Ok(bytes::Bytes::copy_from_slice(piece))).collect();
             let body = futures::stream::iter(pieces);
-            let mut body = Incoming::new(Box::pin(body));
-            let heard = futures::executor::block_on(commands::read(&mut body, format, bounds));
-            taken |= matches!(heard, Ok(commands::Heard::Push(_)));
+            let mut body = PktLineReader::new(Box::pin(body));
+            let parsed = futures::executor::block_on(commands::read(&mut body, format, bounds));
+            accepted |= matches!(parsed, Ok(commands::ParsedRequest::Push(_)));
         }
-        taken
+        accepted
     });
 }
 
 #[test]
 fn grants_and_receipts() {
-    read_nonsense("grants", &[], |input| {
+    fuzz("grants", &[], |input| {
         use base64::Engine as _;
         use base64::engine::general_purpose::URL_SAFE_NO_PAD;
         use ed25519_dalek::{Signer as _, SigningKey};
         use trued::model::grant::{Grant, SignedReceipt};
-        // Signed by a part that is known, so that what stands behind the signature is reached.
+        // Sign with a trusted key to exercise the code after signature verification.
         let key = SigningKey::from_bytes(&[7; 32]);
         let payload = URL_SAFE_NO_PAD.encode(input);
         let signature = URL_SAFE_NO_PAD.encode(key.sign(payload.as_bytes()).to_bytes());
-        let mut taken = false;
+        let mut accepted = false;
         for text in [format!("{payload}.{signature}"), String::from_utf8_lossy(input).into_owned()] {
-            taken |= Grant::open(&text, |_| Some(key.verifying_key())).is_ok();
-            taken |= SignedReceipt(text).open(|_| Some(key.verifying_key())).is_ok();
+            accepted |= Grant::verify(&text, |_| Some(key.verifying_key())).is_ok();
+            accepted |= SignedReceipt(text).verify(|_| Some(key.verifying_key())).is_ok();
         }
-        taken
+        accepted
     });
 }
 
 #[test]
-fn pages_that_agents_send() {
-    read_nonsense("pages", &[], |input| {
+fn agent_responses() {
+    fuzz("pages", &[], |input| {
         serde_json::from_slice::<trued::model::wire::InventoryPage>(input).is_ok()
-            || serde_json::from_slice::<trued::model::wire::Status>(input).is_ok()
+            || serde_json::from_slice::<trued::model::wire::AgentStatus>(input).is_ok()
             || serde_json::from_slice::<trued::model::contents::ContentsPage>(input).is_ok()
-            || trued::model::push::Listing::parse(input, ObjectFormat::Sha1).is_ok()
+            || trued::model::push::RefListing::parse(input, ObjectFormat::Sha1).is_ok()
     });
 }

@@ -1,22 +1,23 @@
-//! The shipped goals against their fixtures, and goals that misbehave, on the real engines.
+//! Tests the built-in goals against their fixtures, and the handling of faulty goals, on both
+//! database engines.
 
-#![allow(clippy::unwrap_used, reason = "a test may end so")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod goal_support;
 
-use goal_support::{Tables, engines};
+use goal_support::{GoalTestDatabase, engines};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
-use trued::goal::fixture::{self, Fixture, Scratch};
-use trued::goal::library::{self, Library, Repairs};
-use trued::goal::session::{Problem, Source};
-use trued::goal::shipped;
-use trued::goal::{Engine, Goal};
+use trued::goal::fixture::{self, Fixture, FixtureDatabase};
+use trued::goal::library::{self, GoalLibrary, RepairSubjects};
+use trued::goal::session::{GoalError, GoalEvaluator};
+use trued::goal::builtin;
+use trued::goal::{SqlEngine, Goal};
 use trued::model::finding::Subject;
 use trued::model::id::RepositoryId;
 
-fn repairs() -> Repairs {
+fn repairs() -> RepairSubjects {
     let shipped = trued::repair::library::shipped().unwrap();
     shipped.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect()
 }
@@ -25,25 +26,25 @@ fn goals_dir() -> &'static Path {
     Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/goals"))
 }
 
-fn goal(engine: Engine, subject: &str, header: &str, sql: &str) -> Goal {
+fn goal(engine: SqlEngine, subject: &str, header: &str, sql: &str) -> Goal {
     let text = format!("-- goal: x\n-- summary: X.\n-- subject: {subject}\n{header}--\n{sql}\n");
     Goal::parse(Path::new("goals/x.sql"), &text, engine).unwrap()
 }
 
-/// All rows, and how the evaluation ended.
-async fn evaluate(source: &Source, goal: &Goal) -> Result<(Vec<String>, bool), Problem> {
+/// Returns every subject, and whether the result was truncated.
+async fn evaluate(source: &GoalEvaluator, goal: &Goal) -> Result<(Vec<String>, bool), GoalError> {
     let (rows, evaluated) = source.collect(goal, u64::MAX).await?;
     let rows: Vec<_> = rows.into_iter().map(|row| row.subject.to_string()).collect();
     assert_eq!(evaluated.rows, rows.len() as u64);
-    Ok((rows, evaluated.more))
+    Ok((rows, evaluated.truncated))
 }
 
-async fn run_fixture(scratch: &mut Scratch, source: &Source, goal: &Goal) -> Vec<String> {
+async fn run_fixture(scratch: &mut FixtureDatabase, source: &GoalEvaluator, goal: &Goal) -> Vec<String> {
     let path = goals_dir().join("tests").join(format!("{}.toml", goal.name));
     let text = std::fs::read_to_string(&path).unwrap();
     let fixture = Fixture::parse_for(&path, &text, goal.subject).unwrap();
-    assert!(fixture.case.iter().any(|case| case.expect.is_empty()), "{}: no case that is met", goal.name);
-    assert!(fixture.case.iter().any(|case| !case.expect.is_empty()), "{}: no case that is unmet", goal.name);
+    assert!(fixture.case.iter().any(|case| case.expect.is_empty()), "{}: no case in which the goal is met", goal.name);
+    assert!(fixture.case.iter().any(|case| !case.expect.is_empty()), "{}: no case in which the goal is unmet", goal.name);
     let mut failed = Vec::new();
     for case in &fixture.case {
         if let Some(diff) = fixture::run(scratch, source, goal, case).await.unwrap() {
@@ -54,13 +55,13 @@ async fn run_fixture(scratch: &mut Scratch, source: &Source, goal: &Goal) -> Vec
 }
 
 #[tokio::test]
-async fn every_shipped_goal_returns_what_its_fixtures_expect() {
+async fn builtin_goals_pass_their_fixtures() {
     let mut failed = Vec::new();
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
-        let mut scratch = Scratch::connect(&tables.url).await.unwrap();
-        for goal in library::shipped(source.engine()).unwrap() {
+        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+        for goal in library::builtin_goals(source.engine()).unwrap() {
             failed.extend(run_fixture(&mut scratch, &source, &goal).await);
         }
         drop(scratch);
@@ -70,13 +71,13 @@ async fn every_shipped_goal_returns_what_its_fixtures_expect() {
 }
 
 #[tokio::test]
-async fn a_fixture_that_expects_otherwise_fails_with_a_diff() {
-    let tables = Tables::sqlite().await;
-    let mut scratch = Scratch::connect(&tables.url).await.unwrap();
+async fn fixture_mismatch_produces_diff() {
+    let tables = GoalTestDatabase::sqlite().await;
+    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
     let text = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a'] }, { name = 'q', on = ['a', 'b', 'c'] }]\nexpect = ['q']";
     let fixture = Fixture::parse(Path::new("x.toml"), text).unwrap();
     let goal =
-        library::shipped(Engine::Sqlite).unwrap().into_iter().find(|goal| goal.name == "replicas-suffice");
+        library::builtin_goals(SqlEngine::Sqlite).unwrap().into_iter().find(|goal| goal.name == "replicas-suffice");
     let diff = fixture::run(&mut scratch, &tables.source(), &goal.unwrap(), &fixture.case[0])
         .await
         .unwrap()
@@ -89,125 +90,126 @@ async fn a_fixture_that_expects_otherwise_fails_with_a_diff() {
 }
 
 #[tokio::test]
-async fn the_shipped_directory_loads_without_an_error_on_the_real_engine() {
+async fn builtin_goal_directory_loads_without_errors() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
-        let library = Library::load(goals_dir(), tables.source(), repairs()).await.unwrap();
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let library = GoalLibrary::load(goals_dir(), tables.source(), repairs()).await.unwrap();
         let errors: Vec<_> = library.entries().filter_map(|entry| entry.error.clone()).collect();
         assert_eq!(errors, Vec::<String>::new());
-        assert_eq!(library.running().count(), shipped::FILES.len());
+        assert_eq!(library.running().count(), builtin::FILES.len());
         tables.drop().await;
     }
 }
 
-/// Line 8 of what must be shown: each mistake keeps the last good version, and names file, line, column and SQLSTATE.
+/// After each invalid edit the last valid version keeps running, and the error gives the file,
+/// line, column and SQLSTATE.
 #[tokio::test]
-async fn a_bad_edit_keeps_the_last_good_version_and_names_the_place() {
-    let good = "-- goal: x\n-- summary: X.\n-- subject: repository\n--\nSELECT r.repository_id\n  FROM replicas r\n WHERE NOT r.in_sync\n";
+async fn invalid_edit_keeps_previous_version_and_reports_location() {
+    let valid = "-- goal: x\n-- summary: X.\n-- subject: repository\n--\nSELECT r.repository_id\n  FROM replicas r\n WHERE NOT r.in_sync\n";
     let edits: [(&str, &str, &str); 12] = [
         ("42601 empty", "", "x.sql:1:1: the file is empty"),
-        ("42601 half a header", &good[..20], "x.sql:2:10: the file ends in the middle"),
-        ("42601 half-written", &good[..good.len() - 9], "x.sql:7:13: the file ends in the middle"),
+        ("42601 half a header", &valid[..20], "x.sql:2:10: the file ends in the middle"),
+        ("42601 half-written", &valid[..valid.len() - 9], "x.sql:7:13: the file ends in the middle"),
         (
             "42601 half a parenthesis",
-            &good.replace("WHERE NOT", "WHERE (NOT"),
+            &valid.replace("WHERE NOT", "WHERE (NOT"),
             "x.sql:7:8: this parenthesis is not closed",
         ),
-        ("42601 syntax error", &good.replace("WHERE NOT", "WHERE WHERE NOT"), "x.sql:7:8: "),
-        ("42601 no comma", &good.replace("y_id\n", "y_id AS repository_id 'of '\n"), "x.sql:5:41: "),
-        ("42703 wrong column", &good.replace("r.in_sync", "r.in_sink"), "in_sink"),
-        ("42P01 wrong table", &good.replace("replicas r", "replica r"), "did you mean \"replicas\"?"),
+        ("42601 syntax error", &valid.replace("WHERE NOT", "WHERE WHERE NOT"), "x.sql:7:8: "),
+        ("42601 no comma", &valid.replace("y_id\n", "y_id AS repository_id 'of '\n"), "x.sql:5:41: "),
+        ("42703 wrong column", &valid.replace("r.in_sync", "r.in_sink"), "in_sink"),
+        ("42P01 wrong table", &valid.replace("replicas r", "replica r"), "did you mean \"replicas\"?"),
         (
             "42703 wrong subject",
-            &good.replace("r.repository_id", "r.repository_id AS repo_id"),
+            &valid.replace("r.repository_id", "r.repository_id AS repo_id"),
             "did you mean \"repository_id\"?",
         ),
-        ("25006 DELETE", &good.replace("SELECT r.repository_id", "DELETE"), "x.sql:5:1: a goal is one"),
+        ("25006 DELETE", &valid.replace("SELECT r.repository_id", "DELETE"), "x.sql:5:1: a goal is one"),
         (
             "42601 two statements",
-            &good.replace("r.in_sync", "r.in_sync; DELETE FROM replicas"),
+            &valid.replace("r.in_sync", "r.in_sync; DELETE FROM replicas"),
             "x.sql:7:23: a second statement",
         ),
         (
             "42501 pg_sleep",
-            &good.replace("NOT r.in_sync", "pg_sleep(100) IS NULL"),
+            &valid.replace("NOT r.in_sync", "pg_sleep(100) IS NULL"),
             "x.sql:7:8: pg_sleep() is refused",
         ),
     ];
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("x.sql");
-        std::fs::write(&path, good).unwrap();
-        let mut library = Library::load(dir.path(), tables.source(), repairs()).await.unwrap();
+        std::fs::write(&path, valid).unwrap();
+        let mut library = GoalLibrary::load(dir.path(), tables.source(), repairs()).await.unwrap();
         let digest = library.get("x").unwrap().running.as_ref().unwrap().digest.clone();
-        for (what, text, expected) in &edits {
+        for (label, text, expected) in &edits {
             std::fs::write(&path, text).unwrap();
-            assert!(library.reload().await.unwrap(), "{what}");
+            assert!(library.reload().await.unwrap(), "{label}");
             let entry = library.get("x").unwrap();
-            assert_eq!(entry.running.as_ref().unwrap().digest, digest, "{what}");
+            assert_eq!(entry.running.as_ref().unwrap().digest, digest, "{label}");
             let error = entry.error.as_deref().unwrap();
-            let code = format!(" ({}); ", what.split(' ').next().unwrap());
-            assert!(error.contains(expected) && error.contains(&code), "{what}: {error}");
-            let place = error.strip_prefix(path.to_str().unwrap()).unwrap();
-            let mut numbers = place.split(':').skip(1).map(str::parse::<usize>);
+            let code = format!(" ({}); ", label.split(' ').next().unwrap());
+            assert!(error.contains(expected) && error.contains(&code), "{label}: {error}");
+            let location = error.strip_prefix(path.to_str().unwrap()).unwrap();
+            let mut numbers = location.split(':').skip(1).map(str::parse::<usize>);
             assert!(
                 matches!((numbers.next(), numbers.next()), (Some(Ok(_)), Some(Ok(_)))),
-                "{what}: {error}"
+                "{label}: {error}"
             );
             let running = entry.running.clone().unwrap();
             assert_eq!(evaluate(&tables.source(), &running).await.unwrap(), (vec![], false));
         }
-        std::fs::write(&path, good).unwrap();
+        std::fs::write(&path, valid).unwrap();
         assert!(library.reload().await.unwrap());
         assert_eq!(library.get("x").unwrap().error, None);
         tables.drop().await;
     }
 }
 
-/// Each with its place on either engine, and with what there is.
+/// On both engines, the error gives the location and lists the valid names.
 #[tokio::test]
-async fn a_name_that_is_like_no_other_is_told_with_those_there_are() {
-    let of = |table: &str, condition: &str| {
+async fn unknown_name_error_lists_valid_names() {
+    let query = |table: &str, condition: &str| {
         format!("SELECT p.id AS repository_id\n  FROM {table} p WHERE {condition}")
     };
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
-        for (sql, place, said) in [
-            // Columns that the database keeps itself are columns too.
-            (of("repositories", "zorkmid > 3"), "6:29: ", ", miscounted, crowded"),
-            (of("zorkmids", "TRUE"), "6:8", "; tables and views: adoptions, attempt_history, "),
+        for (sql, location, expected_message) in [
+            // Columns maintained by the database are listed too.
+            (query("repositories", "zorkmid > 3"), "6:29: ", ", miscounted, crowded"),
+            (query("zorkmids", "TRUE"), "6:8", "; tables and views: adoptions, attempt_history, "),
             (
-                of("repositories", "q.bytes > 3"),
+                query("repositories", "q.bytes > 3"),
                 "6:29: ",
                 "no table of the query is called q (it reads repositories)",
             ),
-            (of("fileservers f, racks", "name = 'a'"), "6:", "; say which: f.name or p.name"),
-            (of("repositories", "lenght(name) > 3"), "6:29: ", "length"),
-            (of("repositories", "bytes > 1GiB"), "6:", ""),
-            (of("repositories", "bytes > > 1"), "6:", ""),
+            (query("fileservers f, racks", "name = 'a'"), "6:", "; say which: f.name or p.name"),
+            (query("repositories", "lenght(name) > 3"), "6:29: ", "length"),
+            (query("repositories", "bytes > 1GiB"), "6:", ""),
+            (query("repositories", "bytes > > 1"), "6:", ""),
         ] {
             let problem = source.check(&goal(source.engine(), "repository", "", &sql)).await.unwrap_err();
-            let lenght = sql.contains("lenght") && source.engine() == Engine::Postgres;
-            assert!(problem.message.starts_with(&format!("goals/x.sql:{place}")), "{sql}: {problem}");
-            assert!(problem.message.contains(said) || lenght, "{sql}: {problem}");
+            let lenght = sql.contains("lenght") && source.engine() == SqlEngine::Postgres;
+            assert!(problem.message.starts_with(&format!("goals/x.sql:{location}")), "{sql}: {problem}");
+            assert!(problem.message.contains(expected_message) || lenght, "{sql}: {problem}");
         }
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn a_wrong_column_is_named_with_its_place_and_what_was_meant() {
+async fn unknown_column_error_has_location_and_suggestion() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let sql = "SELECT p.id AS repository_id, :now AS \"ä\",\n       f.rack\n  FROM repositories p, fileservers f";
         let problem = source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
-        assert!(problem.text);
+        assert!(problem.is_definition_error);
         assert!(problem.message.starts_with("goals/x.sql:6:"), "{problem}");
         assert!(problem.message.contains("did you mean \"rack_id\"?"), "{problem}");
-        if source.engine() == Engine::Postgres {
+        if source.engine() == SqlEngine::Postgres {
             assert!(
                 problem.message.starts_with("goals/x.sql:6:8: column f.rack does not exist (42703)"),
                 "{problem}"
@@ -225,9 +227,9 @@ async fn a_wrong_column_is_named_with_its_place_and_what_was_meant() {
 }
 
 #[tokio::test]
-async fn an_endless_query_ends_at_its_timeout_while_others_go_on() {
+async fn slow_query_times_out_without_blocking_others() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let endless = goal(
             source.engine(),
@@ -238,31 +240,31 @@ async fn an_endless_query_ends_at_its_timeout_while_others_go_on() {
         );
         source.check(&endless).await.unwrap();
         let quick = goal(source.engine(), "key", "", "SELECT 'a' AS key");
-        let began = Instant::now();
+        let started = Instant::now();
         let others = async {
             let mut slowest = Duration::ZERO;
-            while began.elapsed() < Duration::from_secs(1) {
+            while started.elapsed() < Duration::from_secs(1) {
                 let start = Instant::now();
                 assert_eq!(evaluate(&source, &quick).await.unwrap().0, ["key:a"]);
                 slowest = slowest.max(start.elapsed());
             }
             slowest
         };
-        let (ended, slowest) = tokio::join!(evaluate(&source, &endless), others);
-        let problem = ended.unwrap_err();
-        let said = "goals/x.sql:6:1: timed out after 1500ms (57014); ";
-        assert!(problem.message.starts_with(said), "{problem}");
-        assert!(!problem.text);
-        assert!(began.elapsed() < Duration::from_millis(3_400), "{:?}", began.elapsed());
+        let (result, slowest) = tokio::join!(evaluate(&source, &endless), others);
+        let problem = result.unwrap_err();
+        let expected_message = "goals/x.sql:6:1: timed out after 1500ms (57014); ";
+        assert!(problem.message.starts_with(expected_message), "{problem}");
+        assert!(!problem.is_definition_error);
+        assert!(started.elapsed() < Duration::from_millis(3_400), "{:?}", started.elapsed());
         assert!(slowest < Duration::from_secs(1), "{slowest:?}");
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn rows_past_the_bound_are_not_kept() {
+async fn rows_beyond_max_rows_are_dropped() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT i AS repository_id FROM n";
         let bounded = goal(source.engine(), "repository", "-- max-rows: 1200\n", sql);
@@ -276,9 +278,9 @@ async fn rows_past_the_bound_are_not_kept() {
 }
 
 #[tokio::test]
-async fn values_are_bound_with_their_types_and_evidence_keeps_them() {
+async fn parameters_and_evidence_preserve_types() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let goal = goal(
             source.engine(),
@@ -302,9 +304,9 @@ async fn values_are_bound_with_their_types_and_evidence_keeps_them() {
 }
 
 #[tokio::test]
-async fn errors_in_rows_name_row_and_column() {
+async fn invalid_row_error_names_row_and_column() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let sql = "SELECT 1 AS repository_id, 5 AS priority UNION ALL SELECT 2, 5000";
         let problem = evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
@@ -321,7 +323,7 @@ async fn errors_in_rows_name_row_and_column() {
             "{}",
             problem.message
         );
-        assert!(problem.text);
+        assert!(problem.is_definition_error);
         tables.drop().await;
     }
 }
@@ -329,7 +331,7 @@ async fn errors_in_rows_name_row_and_column() {
 #[tokio::test]
 async fn population_comes_from_counters_or_a_query() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         for (population, expected) in
             [("", None), ("repositories", Some(0)), ("SELECT 40 + 2 AS n", Some(42))]
@@ -343,28 +345,28 @@ async fn population_comes_from_counters_or_a_query() {
             assert!(receiver.recv().await.is_some());
         }
         let names = goal(source.engine(), "key", "-- population: SELECT 'p' AS n\n", "SELECT 'a' AS key");
-        let refused = source.collect(&names, 1).await.unwrap_err().message;
+        let message = source.collect(&names, 1).await.unwrap_err().message;
         assert!(
-            refused.starts_with("goals/x.sql:4:16: population: the query returns no whole number"),
-            "{refused}"
+            message.starts_with("goals/x.sql:4:16: population: the query returns no whole number"),
+            "{message}"
         );
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn a_session_cannot_write_even_when_the_text_could() {
+async fn session_is_read_only() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let mut goal =
             goal(source.engine(), "repository", "", "SELECT id AS repository_id FROM repositories");
-        // As if the tokenizer had let it through.
+        // Simulate a write that got past the tokenizer.
         goal.query.text = match source.engine() {
-            Engine::Sqlite => {
+            SqlEngine::Sqlite => {
                 "INSERT INTO racks (name) VALUES ('r') RETURNING id AS repository_id".to_owned()
             }
-            Engine::Postgres => "SELECT nextval('racks_id_seq') AS repository_id".to_owned(),
+            SqlEngine::Postgres => "SELECT nextval('racks_id_seq') AS repository_id".to_owned(),
         };
         let problem = evaluate(&source, &goal).await.unwrap_err();
         assert!(problem.message.to_lowercase().contains("read"), "{problem}");
@@ -373,45 +375,45 @@ async fn a_session_cannot_write_even_when_the_text_could() {
 }
 
 #[tokio::test]
-async fn a_database_that_is_away_is_not_the_texts_fault() {
+async fn unreachable_database_is_not_a_goal_file_error() {
     for url in ["sqlite:/nowhere/at/all.sqlite", "postgres://nobody@127.0.0.1:1/none"] {
-        let source = Source::new(url).unwrap();
+        let source = GoalEvaluator::new(url).unwrap();
         let goal = goal(source.engine(), "key", "", "SELECT 'a' AS key");
         let problem = evaluate(&source, &goal).await.unwrap_err();
-        assert!(!problem.text, "{problem}");
+        assert!(!problem.is_definition_error, "{problem}");
         assert!(source.recheck(&goal, &Subject::Repository(RepositoryId(1))).await.is_err());
     }
-    assert!(Source::new("mysql://x").is_err());
+    assert!(GoalEvaluator::new("mysql://x").is_err());
 }
 
 /// Whether this process has the file open.
 fn is_open(path: &Path) -> bool {
     let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
-    descriptors.filter_map(|one| std::fs::read_link(one.path()).ok()).any(|target| target == path)
+    descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).any(|target| target == path)
 }
 
 #[tokio::test]
-async fn an_evaluation_that_nobody_waits_for_ends_long_before_its_timeout() {
-    let tables = Tables::sqlite().await;
+async fn cancelled_evaluation_stops_before_timeout() {
+    let tables = GoalTestDatabase::sqlite().await;
     let source = tables.source();
     let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) AS repository_id FROM n";
-    let endless = goal(Engine::Sqlite, "repository", "-- timeout: 10m\n", sql);
+    let endless = goal(SqlEngine::Sqlite, "repository", "-- timeout: 10m\n", sql);
     let path = Path::new(tables.url.strip_prefix("sqlite:").unwrap()).canonicalize().unwrap();
     let waited = tokio::time::timeout(Duration::from_millis(300), evaluate(&source, &endless)).await;
     assert!(waited.is_err());
-    let until = Instant::now() + Duration::from_secs(10);
+    let deadline = Instant::now() + Duration::from_secs(10);
     while is_open(&path) {
-        assert!(Instant::now() < until, "its connection is still open");
+        assert!(Instant::now() < deadline, "the connection is still open");
         tokio::task::yield_now().await;
     }
 }
 
 #[tokio::test]
-async fn two_goals_that_make_copies_never_return_the_same_repository() {
-    let tables = Tables::sqlite().await;
+async fn replication_goals_never_return_the_same_repository() {
+    let tables = GoalTestDatabase::sqlite().await;
     let source = tables.source();
-    let mut scratch = Scratch::connect(&tables.url).await.unwrap();
-    let shipped = library::shipped(Engine::Sqlite).unwrap();
+    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    let shipped = library::builtin_goals(SqlEngine::Sqlite).unwrap();
     let named = |name: &str| shipped.iter().find(|goal| goal.name == name).unwrap();
     let pair = [named("replicas-suffice"), named("racks-differ")];
     for goal in &shipped {
@@ -421,7 +423,7 @@ async fn two_goals_that_make_copies_never_return_the_same_repository() {
             let mut subjects = Vec::new();
             for goal in pair {
                 let (sender, mut receiver) = mpsc::channel(10);
-                source.evaluate_at(goal, Some(fixture::MOMENT), sender).await.unwrap();
+                source.evaluate_at(goal, Some(fixture::FIXTURE_TIME), sender).await.unwrap();
                 while let Some(rows) = receiver.recv().await {
                     subjects.extend(rows.into_iter().map(|row| row.subject));
                 }
@@ -435,9 +437,9 @@ async fn two_goals_that_make_copies_never_return_the_same_repository() {
 }
 
 #[tokio::test]
-async fn a_quoted_name_that_is_no_column_is_an_error_and_no_string() {
+async fn unknown_quoted_identifier_is_an_error() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let sql = "SELECT id AS repository_id FROM repositories WHERE \"nmae\" = 'x'";
         let problem = source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();

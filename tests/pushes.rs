@@ -1,58 +1,59 @@
-//! The rules of pushes, settling and resync, explored: every order of events of a small fleet, breadth first.
+//! Model-checks the push, recovery and resync protocols by a breadth-first search over all event
+//! orders.
 //!
-//! Two, three and four copies, two pushes, messages that come late or never, routers that stop and wake, agents
-//! that give up what they prepared, settling by any subset of voters, resyncs in between. What routers and
-//! settlers decide is decided by the program's own functions. In every state that can be reached no acknowledged push is lost
-//! and no two copies in sync differ; with the fence, the seats or the comparison with the base left out,
-//! one of these is broken, and the search finds it.
+//! The model has two to four replicas and two pushes. It covers delayed and lost messages, paused
+//! routers, agents that abort prepared updates, recovery with any subset of voters, and concurrent
+//! resyncs. Decisions use the production functions. In every reachable state, no acknowledged push
+//! is lost and in-sync replicas agree. Disabling fencing, the fixed voter count or the base check
+//! must produce a counterexample.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test may end so")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 mod pushes {
-    pub mod copies;
+    pub mod content;
     pub mod events;
-    pub mod laws;
+    pub mod invariants;
     pub mod state;
 }
 
 use pushes::events::successors;
-use pushes::laws::broken;
-use pushes::state::{CatchUp, Rules, State};
+use pushes::invariants::violated_invariant;
+use pushes::state::{CatchUp, ModelConfig, State};
 use std::collections::{HashMap, VecDeque};
 
-/// What a search came to.
-struct Explored {
+/// Result of a search.
+struct SearchResult {
     states: usize,
-    /// Pushes that were acknowledged in some state, settled as standing, settled as not standing.
-    seen: [bool; 3],
-    broken: Option<(String, Vec<String>)>,
+    /// Whether any state had a push acknowledged, recovered as committed, or recovered as aborted.
+    coverage: [bool; 3],
+    counterexample: Option<(String, Vec<String>)>,
 }
 
-/// Visits every state that can be reached, until a law is broken.
-fn explore(rules: &Rules) -> Explored {
-    let first = State::first(rules);
+/// Visits every reachable state, stopping at the first invariant violation.
+fn explore(rules: &ModelConfig) -> SearchResult {
+    let first = State::initial(rules);
     let mut came_from: HashMap<State, Option<(State, String)>> = HashMap::from([(first, None)]);
-    let mut left = VecDeque::from([first]);
-    let mut explored = Explored { states: 0, seen: [false; 3], broken: None };
-    while let Some(state) = left.pop_front() {
+    let mut queue = VecDeque::from([first]);
+    let mut explored = SearchResult { states: 0, coverage: [false; 3], counterexample: None };
+    while let Some(state) = queue.pop_front() {
         explored.states += 1;
-        state.note(&mut explored.seen);
-        if let Some(law) = broken(&state, rules) {
-            explored.broken = Some((law, story(&came_from, state)));
+        state.record_coverage(&mut explored.coverage);
+        if let Some(violation) = violated_invariant(&state, rules) {
+            explored.counterexample = Some((violation, event_trace(&came_from, state)));
             break;
         }
         for (event, next) in successors(&state, rules) {
             let next = next.canonical();
-            if let std::collections::hash_map::Entry::Vacant(place) = came_from.entry(next) {
-                place.insert(Some((state, event.to_string())));
-                left.push_back(next);
+            if let std::collections::hash_map::Entry::Vacant(slot) = came_from.entry(next) {
+                slot.insert(Some((state, event.to_string())));
+                queue.push_back(next);
             }
         }
     }
     explored
 }
 
-fn story(came_from: &HashMap<State, Option<(State, String)>>, end: State) -> Vec<String> {
+fn event_trace(came_from: &HashMap<State, Option<(State, String)>>, end: State) -> Vec<String> {
     let (mut at, mut events) = (end, vec![format!("{end:?}")]);
     while let Some(Some((before, event))) = came_from.get(&at) {
         events.push(event.clone());
@@ -62,66 +63,66 @@ fn story(came_from: &HashMap<State, Option<(State, String)>>, end: State) -> Vec
     events
 }
 
-fn holds(rules: &Rules) {
+fn assert_safe(rules: &ModelConfig) {
     let explored = explore(rules);
-    if let Some((law, story)) = &explored.broken {
-        panic!("{law}\n  {}", story.join("\n  "));
+    if let Some((violation, event_trace)) = &explored.counterexample {
+        panic!("{violation}\n  {}", event_trace.join("\n  "));
     }
     println!("{} states", explored.states);
-    assert!(explored.states > 1_000, "{} states are no search", explored.states);
-    assert_eq!(explored.seen, [true; 3], "pushes are acknowledged, and settled both ways");
+    assert!(explored.states > 1_000, "only {} states were explored", explored.states);
+    assert_eq!(explored.coverage, [true; 3], "the search must cover acknowledgement and both recovery outcomes");
 }
 
-fn fails(rules: &Rules) -> String {
+fn expect_violation(rules: &ModelConfig) -> String {
     let explored = explore(rules);
-    let (law, story) = explored.broken.expect("what is left out is missed");
-    println!("{} states, then: {law}\n  {}", explored.states, story.join("\n  "));
-    law
+    let (violation, event_trace) = explored.counterexample.expect("disabling the rule should violate an invariant");
+    println!("{} states, then: {violation}\n  {}", explored.states, event_trace.join("\n  "));
+    violation
 }
 
 #[test]
-fn with_two_copies_no_acknowledged_push_is_lost_and_no_two_copies_in_sync_differ() {
-    holds(&Rules { takeovers: 2, resyncs: 2, ..Rules::of(2, 2) });
+fn safe_with_two_replicas() {
+    assert_safe(&ModelConfig { takeovers: 2, resyncs: 2, ..ModelConfig::of(2, 2) });
 }
 
 #[test]
-fn with_three_copies_no_acknowledged_push_is_lost_and_no_two_copies_in_sync_differ() {
-    holds(&Rules { takeovers: 1, resyncs: 1, catch_up: CatchUp::Enabled, ..Rules::of(3, 3) });
+fn safe_with_three_replicas() {
+    assert_safe(&ModelConfig { takeovers: 1, resyncs: 1, catch_up: CatchUp::Enabled, ..ModelConfig::of(3, 3) });
 }
 
 #[test]
-fn with_three_copies_a_settler_that_is_settled_itself_does_no_harm() {
-    holds(&Rules { takeovers: 2, resyncs: 0, ..Rules::of(3, 3) });
+fn safe_when_recovery_is_taken_over() {
+    assert_safe(&ModelConfig { takeovers: 2, resyncs: 0, ..ModelConfig::of(3, 3) });
 }
 
 #[test]
-fn with_four_copies_no_acknowledged_push_is_lost_and_no_two_copies_in_sync_differ() {
-    holds(&Rules { takeovers: 1, resyncs: 0, ..Rules::of(4, 4) });
+fn safe_with_four_replicas() {
+    assert_safe(&ModelConfig { takeovers: 1, resyncs: 0, ..ModelConfig::of(4, 4) });
 }
 
 #[test]
-fn with_a_copy_that_follows_no_acknowledged_push_is_lost_and_no_two_copies_in_sync_differ() {
-    holds(&Rules { takeovers: 1, resyncs: 0, ..Rules::of(4, 3) });
+fn safe_with_non_voting_follower() {
+    assert_safe(&ModelConfig { takeovers: 1, resyncs: 0, ..ModelConfig::of(4, 3) });
 }
 
 #[test]
-fn without_the_fence_copies_in_sync_differ_or_a_push_is_lost() {
-    fails(&Rules { fence: false, takeovers: 1, resyncs: 0, ..Rules::of(3, 3) });
+fn unsafe_without_fencing() {
+    expect_violation(&ModelConfig { fence: false, takeovers: 1, resyncs: 0, ..ModelConfig::of(3, 3) });
 }
 
 #[test]
-fn without_seats_an_acknowledged_push_is_on_fewer_copies_than_must_have_it() {
-    let law = fails(&Rules { seats: false, takeovers: 1, resyncs: 1, ..Rules::of(4, 4) });
-    assert!(law.contains("acknowledged"), "{law}");
+fn unsafe_without_fixed_voter_count() {
+    let violation = expect_violation(&ModelConfig { fixed_voter_count: false, takeovers: 1, resyncs: 1, ..ModelConfig::of(4, 4) });
+    assert!(violation.contains("acknowledged"), "{violation}");
 }
 
 #[test]
-fn without_the_comparison_with_the_base_an_acknowledged_push_is_lost() {
-    fails(&Rules { base: false, takeovers: 0, resyncs: 0, ..Rules::of(3, 3) });
+fn unsafe_without_base_check() {
+    expect_violation(&ModelConfig { base: false, takeovers: 0, resyncs: 0, ..ModelConfig::of(3, 3) });
 }
 
 #[test]
 fn without_the_write_barrier_catch_up_does_not_converge() {
-    let law = fails(&Rules { catch_up: CatchUp::BarrierIgnored, takeovers: 0, ..Rules::of(3, 3) });
-    assert!(law.contains("did not converge"), "{law}");
+    let violation = expect_violation(&ModelConfig { catch_up: CatchUp::BarrierIgnored, takeovers: 0, ..ModelConfig::of(3, 3) });
+    assert!(violation.contains("did not converge"), "{violation}");
 }

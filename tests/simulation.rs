@@ -1,80 +1,82 @@
-//! A fleet in memory on a manual clock: the program's own decisions, with agents, workers and disks that fail as a seed says.
+//! Deterministic in-memory simulation of a fleet, with a manual clock and seeded agent, worker and
+//! disk failures.
 //!
-//! Detectors, verdicts, admission, plans and the veto on removals are the program's. What is pretended are disks, leases and
-//! SQL's compare-and-set. Thousands of seeds run in seconds; a failure names its seed, and `TRUED_TEST_SEED` runs it alone.
-//! Whether the laws see anything is tested too: each rule that is left out on purpose must break one within 200 seeds.
+//! Failure detection, health verdicts, admission, planning and removal safety checks use production
+//! code. Disks, leases and the database's compare-and-set are simulated. Thousands of seeds run in
+//! seconds. A failure prints its seed; set `TRUED_TEST_SEED` to reproduce it. To validate the
+//! invariants, disabling any one safety rule must violate one within 200 seeds.
 
-#![allow(clippy::unwrap_used, clippy::expect_used, reason = "a test may end so")]
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
 
 mod simulation {
-    pub mod facts;
+    pub mod rows;
     pub mod rules;
     pub mod work;
     pub mod world;
 }
 
-use simulation::rules::Left;
+use simulation::rules::SafetyRule;
 use simulation::world::World;
 use std::collections::BTreeMap;
 
-/// Seeds that once failed, each with a comment on what it found. They are run whatever else is asked for.
-const ONCE_FAILED: &[u64] = &[];
+/// Regression seeds, each with a comment on the bug it found. They always run.
+const REGRESSION_SEEDS: &[u64] = &[];
 
-/// What seeds did until a law was broken.
+/// Totals for the seeds run, up to the first invariant violation.
 #[derive(Debug, Default)]
-struct Ran {
+struct RunSummary {
     seeds: u64,
     steps: BTreeMap<String, u32>,
-    broken: Option<String>,
+    violation: Option<String>,
 }
 
-/// Runs seeds until a law is broken.
-fn run(seeds: impl IntoIterator<Item = u64>, left_out: Option<Left>) -> Ran {
-    let mut ran = Ran::default();
+/// Runs seeds until an invariant is violated.
+fn run(seeds: impl IntoIterator<Item = u64>, disabled_rule: Option<SafetyRule>) -> RunSummary {
+    let mut summary = RunSummary::default();
     for seed in seeds {
         let caught = std::panic::catch_unwind(move || {
-            let mut world = World::new(seed, left_out);
-            let ended = world.run();
-            (ended, world.done)
+            let mut world = World::new(seed, disabled_rule);
+            let result = world.run();
+            (result, world.completed_steps)
         });
-        // A panic is no broken law: it must not pass for having noticed a rule that is left out.
-        let Ok((ended, done)) = caught else { panic!("seed {seed} panicked; left out: {left_out:?}") };
-        ran.seeds += 1;
+        // A panic must not count as detecting a disabled rule.
+        let Ok((result, done)) = caught else { panic!("seed {seed} panicked; disabled rule: {disabled_rule:?}") };
+        summary.seeds += 1;
         for (step, count) in done {
-            *ran.steps.entry(step).or_default() += count;
+            *summary.steps.entry(step).or_default() += count;
         }
-        if let Err(law) = ended {
-            ran.broken = Some(format!("seed {seed}: {law}"));
-            return ran;
+        if let Err(message) = result {
+            summary.violation = Some(format!("seed {seed}: {message}"));
+            return summary;
         }
     }
-    ran
+    summary
 }
 
-fn number(name: &str) -> Option<u64> {
+fn env_number(name: &str) -> Option<u64> {
     std::env::var(name).ok().and_then(|text| text.parse().ok())
 }
 
 #[test]
-fn whatever_fails_no_law_is_broken_and_all_is_mended() {
-    let one = number("TRUED_TEST_SEED");
-    let many = number("TRUED_TEST_SEEDS").unwrap_or(2_000);
-    let ran = run(one.map_or(0..many, |seed| seed..seed + 1), None);
-    println!("{ran:?}");
-    assert_eq!(ran.broken, None);
-    assert!(one.is_some() || ran.steps.len() == 3, "copies are made, mended and removed: {ran:?}");
+fn invariants_hold_and_fleet_recovers() {
+    let single_seed = env_number("TRUED_TEST_SEED");
+    let seed_count = env_number("TRUED_TEST_SEEDS").unwrap_or(2_000);
+    let summary = run(single_seed.map_or(0..seed_count, |seed| seed..seed + 1), None);
+    println!("{summary:?}");
+    assert_eq!(summary.violation, None);
+    assert!(single_seed.is_some() || summary.steps.len() == 3, "replicas should be created, resynced and removed: {summary:?}");
 }
 
 #[test]
-fn seeds_that_once_failed_break_no_law() {
-    assert_eq!(run(ONCE_FAILED.iter().copied(), None).broken, None);
+fn regression_seeds_pass() {
+    assert_eq!(run(REGRESSION_SEEDS.iter().copied(), None).violation, None);
 }
 
 #[test]
-fn each_rule_that_is_left_out_breaks_a_law_within_200_seeds() {
-    let all = Left::ALL.map(|left_out| (left_out, run(0..200, Some(left_out))));
+fn disabling_any_rule_violates_an_invariant() {
+    let all = SafetyRule::ALL.map(|disabled_rule| (disabled_rule, run(0..200, Some(disabled_rule))));
     println!("{all:#?}");
-    let unseen: Vec<Left> =
-        all.iter().filter(|(_, ran)| ran.broken.is_none()).map(|(left, _)| *left).collect();
-    assert!(unseen.is_empty(), "nobody notices that these are left out: {unseen:?}");
+    let undetected: Vec<SafetyRule> =
+        all.iter().filter(|(_, summary)| summary.violation.is_none()).map(|(rule, _)| *rule).collect();
+    assert!(undetected.is_empty(), "no invariant detects disabling these rules: {undetected:?}");
 }

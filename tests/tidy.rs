@@ -1,8 +1,9 @@
-//! The house's own rules as a test: what a reader may rely on everywhere, checked from the text alone.
+//! The house's own rules as a test: what a reader may rely on everywhere, checked from the text
+//! alone.
 //!
-//! Each rule fails with the sentence that was broken and every place that breaks it.
-//! Nothing is compiled, connected to or run here, so this is the fastest suite to run
-//! before a commit: `cargo test --test tidy`.
+//! Each rule fails with the sentence that was broken and every place that breaks it. Nothing is
+//! compiled, connected to or run here, so this is the fastest suite to run before a commit: `cargo
+//! test --test tidy`.
 
 mod tidy {
     pub mod files;
@@ -14,7 +15,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use tidy::files::{self, File};
 use tidy::{rust, sql};
 
-/// Who may import whom. `config`, `telemetry`, `clock` and `shutdown` are everybody's but `model`'s.
+/// Who may import whom. `config`, `telemetry`, `clock` and `shutdown` are everybody's but
+/// `model`'s.
 const IMPORTS: &[(&str, &[&str], &str)] = &[
     ("model", &[], "model imports nothing: nouns do not know who uses them"),
     ("goal", &["model"], "goals do not know that repairs run"),

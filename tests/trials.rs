@@ -1,34 +1,34 @@
-//! Trying a change of a shipped goal, on the real engines: what differs, and how the engine would answer.
+//! Tests dry runs of goal edits on both engines: result differences and query plans.
 
-#![allow(clippy::unwrap_used, reason = "a test may end so")]
+#![allow(clippy::unwrap_used, reason = "tests may panic")]
 
 mod goal_support;
 
-use goal_support::{Tables, engines};
+use goal_support::{GoalTestDatabase, engines};
 use std::path::Path;
-use trued::goal::fixture::{self, Fixture, Scratch};
+use trued::goal::fixture::{self, Fixture, FixtureDatabase};
 use trued::goal::lint::lint;
-use trued::goal::trial::compare;
-use trued::goal::{Engine, Goal, library};
+use trued::goal::dry_run::compare;
+use trued::goal::{SqlEngine, Goal, library};
 
 const FLEET: &str = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a', 'b', 'c'] }, { name = 'q', on = ['a', 'b', 'c'] }, { name = 'r', on = ['a', 'b', 'c'] }]\nreplicas = [{ repository = 'p', fileserver = 'a', out_of_sync = '1m' }, { repository = 'q', fileserver = 'b', state = 'leaving', out_of_sync = '1m' }, { repository = 'r', fileserver = 'c', state = 'creating' }]\nexpect = ['p@a', 'q@b']\n";
 
-fn shipped(name: &str, engine: Engine) -> Goal {
-    library::shipped(engine).unwrap().into_iter().find(|goal| goal.name == name).unwrap()
+fn shipped(name: &str, engine: SqlEngine) -> Goal {
+    library::builtin_goals(engine).unwrap().into_iter().find(|goal| goal.name == name).unwrap()
 }
 
-fn edited(goal: &Goal, from: &str, to: &str, engine: Engine) -> Goal {
+fn edited(goal: &Goal, from: &str, to: &str, engine: SqlEngine) -> Goal {
     assert!(goal.text.contains(from), "{from}");
     Goal::parse(Path::new(&format!("{}.sql", goal.name)), &goal.text.replace(from, to), engine).unwrap()
 }
 
 #[tokio::test]
-async fn a_changed_condition_shows_exactly_the_subjects_that_differ() {
+async fn edited_condition_reports_differing_subjects() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let engine = source.engine();
-        let mut scratch = Scratch::connect(&tables.url).await.unwrap();
+        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
         let fixture = Fixture::parse(Path::new("x.toml"), FLEET).unwrap();
         let running = shipped("replicas-match", engine);
         assert_eq!(fixture::run(&mut scratch, &source, &running, &fixture.case[0]).await.unwrap(), None);
@@ -39,34 +39,34 @@ async fn a_changed_condition_shows_exactly_the_subjects_that_differ() {
             ("r.state IN ('leaving', 'creating') AND f.health", vec!["- replica:1:1", "+ replica:3:3"]),
         ] {
             let edit = edited(&running, states, to, engine);
-            let found = compare(&source, Some(&running), &edit, 10).await.unwrap();
+            let comparison = compare(&source, Some(&running), &edit, 10).await.unwrap();
             let shown: Vec<_> =
-                found.rows.iter().map(|row| format!("{} {}", row.sign, row.subject)).collect();
+                comparison.rows.iter().map(|row| format!("{} {}", row.sign, row.subject)).collect();
             assert_eq!(shown, expected, "{engine:?}");
-            assert_eq!(found.before, Some(2));
-            assert_eq!(found.added + found.removed, expected.len() as u64);
-            assert_eq!(found.changed, 0);
+            assert_eq!(comparison.before, Some(2));
+            assert_eq!(comparison.added + comparison.removed, expected.len() as u64);
+            assert_eq!(comparison.changed, 0);
         }
-        let dearer = edited(
+        let higher_priority = edited(
             &running,
             "THEN 500 ELSE 300 END AS priority",
             "THEN 500 ELSE 301 END AS priority",
             engine,
         );
-        let found = compare(&source, Some(&running), &dearer, 10).await.unwrap();
-        assert_eq!((found.added, found.removed, found.changed), (0, 0, 2));
-        assert_eq!((found.rows[0].was_priority, found.rows[0].priority), (Some(300), 301));
-        let found = compare(&source, None, &running, 1).await.unwrap();
-        assert_eq!((found.before, found.added, found.rows.len()), (None, 2, 1));
+        let comparison = compare(&source, Some(&running), &higher_priority, 10).await.unwrap();
+        assert_eq!((comparison.added, comparison.removed, comparison.changed), (0, 0, 2));
+        assert_eq!((comparison.rows[0].was_priority, comparison.rows[0].priority), (Some(300), 301));
+        let comparison = compare(&source, None, &running, 1).await.unwrap();
+        assert_eq!((comparison.before, comparison.added, comparison.rows.len()), (None, 2, 1));
         drop(scratch);
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn an_edit_is_compared_although_the_version_that_runs_does_not_finish() {
+async fn comparison_succeeds_when_running_version_times_out() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let goal = |sql: &str| {
             let text = format!("-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1s\n--\n{sql}\n");
@@ -76,20 +76,20 @@ async fn an_edit_is_compared_although_the_version_that_runs_does_not_finish() {
             "WITH RECURSIVE n (i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) \
              SELECT CAST(i AS TEXT) AS key FROM n WHERE i < 0",
         );
-        let mended = goal("SELECT 'a' AS key");
-        let found = compare(&source, Some(&endless), &mended, 10).await.unwrap();
-        assert_eq!((found.before, found.added, found.rows.len()), (None, 1, 1));
-        let unfinished = found.unfinished.unwrap();
+        let fixed = goal("SELECT 'a' AS key");
+        let comparison = compare(&source, Some(&endless), &fixed, 10).await.unwrap();
+        assert_eq!((comparison.before, comparison.added, comparison.rows.len()), (None, 1, 1));
+        let unfinished = comparison.active_error.unwrap();
         assert!(unfinished.starts_with("x.sql:6:1: timed out after 1s (57014); "), "{unfinished}");
-        assert!(compare(&source, Some(&mended), &endless, 10).await.is_err(), "the edit itself must finish");
+        assert!(compare(&source, Some(&fixed), &endless, 10).await.is_err(), "the edited goal must finish");
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn a_plan_names_large_tables_that_are_read_whole_and_none_that_are_not() {
+async fn plan_reports_full_scans_of_large_tables() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let goal = |sql: &str| {
             let text =
@@ -99,30 +99,30 @@ async fn a_plan_names_large_tables_that_are_read_whole_and_none_that_are_not() {
         let scans = async |sql: &str| {
             let plan = source.plan(&goal(sql)).await.unwrap();
             assert!(!plan.lines.is_empty());
-            assert_eq!(plan.cost.is_some(), source.engine() == Engine::Postgres);
+            assert_eq!(plan.cost.is_some(), source.engine() == SqlEngine::Postgres);
             plan.scans.into_iter().map(|scan| scan.table).collect::<Vec<_>>()
         };
-        let whole = "SELECT id AS repository_id FROM repositories WHERE wanted < :n";
-        assert_eq!(scans(whole).await, ["repositories"]);
+        let full_scan = "SELECT id AS repository_id FROM repositories WHERE wanted < :n";
+        assert_eq!(scans(full_scan).await, ["repositories"]);
         let view = "SELECT repository_id FROM countable_replicas GROUP BY repository_id HAVING count(*) < :n";
-        assert_eq!(scans(view).await, ["replicas"], "also through a view");
+        assert_eq!(scans(view).await, ["replicas"], "scans through a view must be reported");
         let marked = "SELECT id AS repository_id FROM repositories WHERE miscounted AND wanted < :n";
         assert!(scans(marked).await.is_empty());
-        let one = "SELECT id AS repository_id FROM repositories WHERE id = :n";
-        assert!(scans(one).await.is_empty());
+        let by_id = "SELECT id AS repository_id FROM repositories WHERE id = :n";
+        assert!(scans(by_id).await.is_empty());
         let counting = "-- goal: x\n-- summary: X.\n-- subject: key\n-- population: SELECT count(*) AS n FROM replicas\n--\nSELECT 'a' AS key\n";
         let counting = Goal::parse(Path::new("x.sql"), counting, source.engine()).unwrap();
         let plan = source.plan(&counting).await.unwrap();
-        let whole: Vec<_> = plan.population_scans.iter().map(|scan| scan.table.as_str()).collect();
-        assert_eq!((plan.scans.len(), whole), (0, vec!["replicas"]), "also what counts is read each time");
+        let full_scan: Vec<_> = plan.population_scans.iter().map(|scan| scan.table.as_str()).collect();
+        assert_eq!((plan.scans.len(), full_scan), (0, vec!["replicas"]), "scans in the population query must be reported");
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn a_plan_names_what_would_be_read_whole_before_each_repair() {
+async fn plan_reports_full_scans_in_recheck() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
         let scans = async |more: &str, sql: &str| {
             let text = format!("-- goal: x\n-- summary: X.\n-- subject: repository\n{more}--\n{sql}\n");
@@ -132,40 +132,40 @@ async fn a_plan_names_what_would_be_read_whole_before_each_repair() {
         };
         let repair = "-- repair: settle\n";
         let plain = "SELECT id AS repository_id FROM repositories WHERE wanted < 4";
-        assert!(scans(repair, plain).await.is_empty(), "one is found by its number");
+        assert!(scans(repair, plain).await.is_empty(), "a lookup by ID needs no scan");
         let counted = "SELECT id + 0 AS repository_id FROM repositories WHERE wanted < 4";
         assert_eq!(scans(repair, counted).await, ["repositories"]);
-        assert!(scans("", counted).await.is_empty(), "without a repair nobody asks");
-        let own =
+        assert!(scans("", counted).await.is_empty(), "a goal without a repair is never rechecked");
+        let custom_recheck =
             format!("{repair}-- recheck: SELECT 1 FROM repositories WHERE id = :subject AND wanted < 4\n");
-        assert!(scans(&own, counted).await.is_empty());
-        let own = own.replace("id = :subject", "id + 0 = :subject");
-        assert_eq!(scans(&own, plain).await, ["repositories"]);
+        assert!(scans(&custom_recheck, counted).await.is_empty());
+        let custom_recheck = custom_recheck.replace("id = :subject", "id + 0 = :subject");
+        assert_eq!(scans(&custom_recheck, plain).await, ["repositories"]);
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn no_shipped_goal_breaks_a_rule_of_safety_or_has_an_ignore_that_is_wrong() {
+async fn builtin_goals_pass_lint() {
     for server in engines() {
-        let tables = Tables::new(server.as_deref()).await;
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
         let source = tables.source();
-        for goal in library::shipped(source.engine()).unwrap() {
+        for goal in library::builtin_goals(source.engine()).unwrap() {
             let plan = source.plan(&goal).await.unwrap();
-            assert_eq!(plan.recheck_scans, [], "{}, before each repair", goal.name);
-            let remarks = lint(&goal, source.engine(), Some(&plan));
-            let refused: Vec<_> =
-                remarks.iter().filter(|remark| remark.refused || remark.id == "lint").collect();
-            assert!(refused.is_empty(), "{refused:?}");
+            assert_eq!(plan.recheck_scans, [], "{}: recheck scans a table", goal.name);
+            let warnings = lint(&goal, source.engine(), Some(&plan));
+            let errors: Vec<_> =
+                warnings.iter().filter(|warning| warning.fatal || warning.id == "lint").collect();
+            assert!(errors.is_empty(), "{errors:?}");
         }
         tables.drop().await;
     }
 }
 
 #[tokio::test]
-async fn a_condition_the_wrong_way_round_is_told_by_its_cases() {
-    let tables = Tables::sqlite().await;
-    let mut scratch = Scratch::connect(&tables.url).await.unwrap();
+async fn fixtures_detect_inverted_condition() {
+    let tables = GoalTestDatabase::sqlite().await;
+    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
     let text = "[[case]]\nname = 'small'\nrepositories = [{ name = 'p', bytes = '1GiB' }]\nexpect = []\n\
                 [[case]]\nname = 'large'\nrepositories = [{ name = 'p', bytes = '2GiB' }]\nexpect = ['p']\n";
     let cases = Fixture::parse(Path::new("x.toml"), text).unwrap().case;
@@ -174,9 +174,9 @@ async fn a_condition_the_wrong_way_round_is_told_by_its_cases() {
             "-- goal: x\n-- summary: X.\n-- subject: repository\n-- param: size = 1GiB\n--\n\
              SELECT id AS repository_id FROM repositories WHERE bytes {sign} :size\n"
         );
-        let goal = Goal::parse(Path::new("x.sql"), &text, Engine::Sqlite).unwrap();
-        let said = fixture::reversed(&mut scratch, &tables.source(), &goal, &cases).await.unwrap();
-        let told = said.as_ref().is_some_and(|said| said.contains("looks the wrong way round"));
-        assert_eq!(told, is_reversed, "{sign}: {said:?}");
+        let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();
+        let hint = fixture::reversed(&mut scratch, &tables.source(), &goal, &cases).await.unwrap();
+        let detected = hint.as_ref().is_some_and(|hint| hint.contains("looks the wrong way round"));
+        assert_eq!(detected, is_reversed, "{sign}: {hint:?}");
     }
 }

@@ -1,50 +1,50 @@
-//! The bytes per second that all copies of this fileserver share, in and out.
+//! The bandwidth limit shared by all inbound and outbound transfers of a fileserver.
 //!
-//! A repair bounds one copy; many at once could still take the whole line away from the people
-//! who clone and push. Every piece of a copy waits its turn here, in the order in which pieces
-//! came, so no copy starves. Clones are not held up by this.
+//! A repair limits only its own transfer, so many concurrent transfers could still starve clones
+//! and pushes. Chunks are admitted in arrival order, so no transfer starves. Clones are not
+//! throttled.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A pause that was not used may be caught up with for so long.
-const SLACK: Duration = Duration::from_millis(100);
+/// Maximum idle time that can be spent as a burst.
+const BURST_WINDOW: Duration = Duration::from_millis(100);
 
-/// Holds the total below a rate.
+/// Limits the combined rate of all transfers.
 #[derive(Debug)]
-pub struct Bandwidth {
-    /// Bytes per second; 0: no bound.
+pub struct BandwidthLimiter {
+    /// Bytes per second; 0 means unlimited.
     rate: u64,
-    /// When all that was let through so far is paid for.
-    paid: Mutex<Option<Instant>>,
+    /// Time at which all bytes admitted so far are within the rate.
+    reserved_until: Mutex<Option<Instant>>,
 }
 
-impl Bandwidth {
-    /// So many bytes per second; 0 or less: no bound.
+impl BandwidthLimiter {
+    /// Creates a limiter for `rate` bytes per second. Zero or less means unlimited.
     #[must_use]
     pub fn new(rate: i64) -> Self {
-        Self { rate: u64::try_from(rate).unwrap_or(0), paid: Mutex::default() }
+        Self { rate: u64::try_from(rate).unwrap_or(0), reserved_until: Mutex::default() }
     }
 
-    /// Waits until so many bytes more may have passed.
-    pub async fn pass(&self, bytes: usize) {
-        if let Some(due) = self.due(bytes, Instant::now()) {
-            tokio::time::sleep_until(due).await;
+    /// Waits until the rate allows `bytes` more bytes.
+    pub async fn acquire(&self, bytes: usize) {
+        if let Some(ready_at) = self.due(bytes, Instant::now()) {
+            tokio::time::sleep_until(ready_at).await;
         }
     }
 
-    /// When bytes that come now may have passed.
+    /// Reserves `bytes` and returns the time to wait for, or `None` if unlimited.
     fn due(&self, bytes: usize, now: Instant) -> Option<Instant> {
         if self.rate == 0 {
             return None;
         }
         let cost = u128::from(bytes as u64) * 1_000_000_000 / u128::from(self.rate);
         let cost = Duration::from_nanos(u64::try_from(cost).unwrap_or(u64::MAX));
-        let mut paid = self.paid.lock().unwrap_or_else(PoisonError::into_inner);
-        let earliest = now.checked_sub(SLACK).unwrap_or(now);
-        let due = paid.map_or(earliest, |paid| paid.max(earliest)) + cost;
-        *paid = Some(due);
+        let mut reserved_until = self.reserved_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let earliest = now.checked_sub(BURST_WINDOW).unwrap_or(now);
+        let due = reserved_until.map_or(earliest, |reserved_until| reserved_until.max(earliest)) + cost;
+        *reserved_until = Some(due);
         Some(due)
     }
 }
@@ -54,24 +54,24 @@ mod tests {
     use super::*;
 
     #[test]
-    fn many_copies_together_stay_below_the_rate() {
-        let (line, began) = (Bandwidth::new(1_000_000), Instant::now());
-        // Eight copies, each with its next piece as soon as the one before has passed.
-        let mut copies = [began; 8];
-        for piece in 0..400 {
-            let copy = &mut copies[piece % 8];
-            *copy = line.due(10_000, *copy).unwrap().max(*copy);
+    fn limits_combined_rate() {
+        let (limiter, start) = (BandwidthLimiter::new(1_000_000), Instant::now());
+        // Eight transfers, each sending its next chunk as soon as the previous one is admitted.
+        let mut transfers = [start; 8];
+        for chunk in 0..400 {
+            let transfer = &mut transfers[chunk % 8];
+            *transfer = limiter.due(10_000, *transfer).unwrap().max(*transfer);
         }
-        let took = copies.into_iter().max().unwrap() - began;
-        assert!(took >= Duration::from_millis(3_900) && took <= Duration::from_secs(4), "{took:?}");
+        let elapsed = transfers.into_iter().max().unwrap() - start;
+        assert!(elapsed >= Duration::from_millis(3_900) && elapsed <= Duration::from_secs(4), "{elapsed:?}");
     }
 
     #[test]
-    fn a_pause_gives_no_burst_and_no_rate_no_wait() {
-        let (line, began) = (Bandwidth::new(1_000_000), Instant::now());
-        line.due(10_000, began);
-        let later = began + Duration::from_mins(1);
-        assert_eq!(line.due(1_000_000, later), Some(later + Duration::from_millis(900)));
-        assert_eq!(Bandwidth::new(0).due(usize::MAX, began), None);
+    fn caps_burst_and_treats_zero_as_unlimited() {
+        let (limiter, start) = (BandwidthLimiter::new(1_000_000), Instant::now());
+        limiter.due(10_000, start);
+        let later = start + Duration::from_mins(1);
+        assert_eq!(limiter.due(1_000_000, later), Some(later + Duration::from_millis(900)));
+        assert_eq!(BandwidthLimiter::new(0).due(usize::MAX, start), None);
     }
 }

@@ -1,64 +1,66 @@
-//! Small files that are old or new after a crash, never half: written beside, synced, renamed, directory synced.
+//! Atomic replacement of small files: write a temporary file, fsync it, rename it and fsync the
+//! directory.
 
 use std::fs::{File, create_dir, remove_file, rename};
 use std::io::{self, Write as _};
 use std::path::Path;
 
-/// Whether a write must survive a power cut, or may be lost whole.
+/// Whether a write must survive a power failure.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Sync {
+pub(super) enum Durability {
     /// File and directory are synced before this returns.
     Durable,
-    /// Only never half: what is lost is found out and made again.
-    Whole,
+    /// Atomic but not synced. For data whose loss is detected and repaired.
+    Atomic,
 }
 
-/// Replaces a file. Two writers of one path must be kept apart by the caller.
-pub(super) fn write(path: &Path, bytes: &[u8], sync: Sync) -> io::Result<()> {
+/// Atomically replaces a file. The caller must serialize writers of the same path.
+pub(super) fn write(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     let directory = path.parent().ok_or(io::ErrorKind::InvalidInput)?;
-    make_directories(directory)?;
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    if let Err(error) = fill(Path::new(&beside), bytes, sync).and_then(|()| rename(&beside, path)) {
-        // Half a file is of no use, least of all on a full disk.
-        let _ = remove_file(&beside);
+    create_directories(directory)?;
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    if let Err(error) = write_contents(Path::new(&temp_path), bytes, durability).and_then(|()| rename(&temp_path, path)) {
+        // Remove the partial file, particularly because the disk may be full.
+        let _ = remove_file(&temp_path);
         return Err(error);
     }
-    if sync == Sync::Durable { sync_directory(directory) } else { Ok(()) }
+    if durability == Durability::Durable { sync_directory(directory) } else { Ok(()) }
 }
 
-fn fill(path: &Path, bytes: &[u8], sync: Sync) -> io::Result<()> {
+fn write_contents(path: &Path, bytes: &[u8], durability: Durability) -> io::Result<()> {
     let mut file = File::create(path)?;
     file.write_all(bytes)?;
-    if sync == Sync::Durable { file.sync_all() } else { Ok(()) }
+    if durability == Durability::Durable { file.sync_all() } else { Ok(()) }
 }
 
-/// Makes a directory and those above it; each new one is synced into its parent. What is there and leads to no
-/// directory, as a link does whose disk is not mounted, is an error.
-pub(super) fn make_directories(directory: &Path) -> io::Result<()> {
-    match make_directory(directory) {
+/// Creates a directory and its ancestors, syncing the parent of each new one. Fails if an existing
+/// path does not resolve to a directory, such as a symlink to an unmounted disk.
+pub(super) fn create_directories(directory: &Path) -> io::Result<()> {
+    match create_directory(directory) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => {
-            make_directories(directory.parent().ok_or(error)?)?;
-            // Once: where parents come and go, or only seem to be there, this has an end.
-            make_directory(directory)
+            create_directories(directory.parent().ok_or(error)?)?;
+            // Retry only once, so that a parent that keeps disappearing cannot cause an endless
+            // loop.
+            create_directory(directory)
         }
-        made => made,
+        result => result,
     }
 }
 
-fn make_directory(directory: &Path) -> io::Result<()> {
+fn create_directory(directory: &Path) -> io::Result<()> {
     match create_dir(directory) {
         Ok(()) => directory.parent().map_or(Ok(()), sync_directory),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists && directory.is_dir() => Ok(()),
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => {
-            let why = format!("{} is there and is no directory, nor leads to one", directory.display());
-            Err(io::Error::new(io::ErrorKind::NotADirectory, why))
+            let message = format!("{} exists but does not resolve to a directory", directory.display());
+            Err(io::Error::new(io::ErrorKind::NotADirectory, message))
         }
         Err(error) => Err(error),
     }
 }
 
-/// Syncs a directory, so that the names in it survive a power cut.
+/// Syncs a directory so that its entries survive a power failure.
 pub(super) fn sync_directory(directory: &Path) -> io::Result<()> {
     let directory = if directory.as_os_str().is_empty() { Path::new(".") } else { directory };
     File::open(directory)?.sync_all()
@@ -69,32 +71,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_is_replaced_and_nothing_is_left_beside_it() {
+    fn write_replaces_file_without_leaving_temp_file() {
         let root = tempfile::tempdir().unwrap();
         let path = root.path().join("a/b/c.json");
-        write(&path, b"one", Sync::Durable).unwrap();
-        write(&path, b"two", Sync::Durable).unwrap();
+        write(&path, b"one", Durability::Durable).unwrap();
+        write(&path, b"two", Durability::Durable).unwrap();
         assert_eq!(std::fs::read(&path).unwrap(), b"two");
         assert_eq!(std::fs::read_dir(path.parent().unwrap()).unwrap().count(), 1);
     }
 
     #[test]
-    fn what_leads_to_no_directory_is_told_and_not_tried_for_ever() {
+    fn rejects_path_that_is_not_a_directory() {
         let root = tempfile::tempdir().unwrap();
         std::os::unix::fs::symlink(root.path().join("not-mounted"), root.path().join("link")).unwrap();
         std::fs::write(root.path().join("file"), "").unwrap();
-        for (path, wrong) in [("link", "link"), ("link/a/b", "link"), ("file", "file")] {
-            let refused = make_directories(&root.path().join(path)).unwrap_err();
-            let wrong = root.path().join(wrong);
-            assert_eq!(refused.kind(), io::ErrorKind::NotADirectory, "{path}: {refused}");
-            assert!(refused.to_string().starts_with(&format!("{} is there", wrong.display())), "{refused}");
+        for (path, bad_path) in [("link", "link"), ("link/a/b", "link"), ("file", "file")] {
+            let error = create_directories(&root.path().join(path)).unwrap_err();
+            let bad_path = root.path().join(bad_path);
+            assert_eq!(error.kind(), io::ErrorKind::NotADirectory, "{path}: {error}");
+            assert!(error.to_string().starts_with(&format!("{} exists", bad_path.display())), "{error}");
         }
-        let below = make_directories(&root.path().join("file/a")).unwrap_err();
-        assert_eq!(below.kind(), io::ErrorKind::NotADirectory, "{below}");
-        assert!(make_directories(Path::new("/proc/nowhere/a")).is_err());
+        let nested_error = create_directories(&root.path().join("file/a")).unwrap_err();
+        assert_eq!(nested_error.kind(), io::ErrorKind::NotADirectory, "{nested_error}");
+        assert!(create_directories(Path::new("/proc/nowhere/a")).is_err());
         let new = root.path().join("a/b/c");
-        make_directories(&new).unwrap();
-        make_directories(&new).unwrap();
+        create_directories(&new).unwrap();
+        create_directories(&new).unwrap();
         assert!(new.is_dir());
     }
 }

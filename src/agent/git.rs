@@ -1,17 +1,17 @@
-//! Running git: a fixed list of arguments, a cleared environment, a process group of its own, a bound on time.
+//! Runs git with fixed arguments, a cleared environment, its own process group and a timeout.
 //!
-//! Nothing of the machine's, the user's or the caller's configuration reaches a git that is started here, no hook
-//! runs, and nothing but HTTP is spoken. A git that is cancelled, takes too long, or whose owner goes away is ended
-//! with everything that it started: TERM, two seconds, KILL. What it leaves (`*.lock` files) is the caller's to
-//! clear, and so is a repository's own configuration, which git reads before anything else.
+//! System, user and caller configuration never reaches git, hooks are disabled, and HTTP is the
+//! only allowed transport. On cancellation, timeout or drop, the process group gets SIGTERM, then
+//! SIGKILL two seconds later. The caller must remove leftover `*.lock` files and sanitize the
+//! repository's own configuration, which git reads first.
 
 mod lock;
-mod pace;
+mod throttle;
 mod running;
-mod toil;
+mod cpu_time;
 
-pub use pace::Pace;
-pub(super) use pace::load;
+pub use throttle::GitThrottle;
+pub(super) use throttle::load_average;
 pub use running::{GitOutput, RunningGit};
 
 use anyhow::Context as _;
@@ -23,10 +23,10 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// The oldest git that does what is asked here.
-const OLDEST: (u32, u32) = (2, 39);
+/// Minimum supported git version.
+const MIN_VERSION: (u32, u32) = (2, 39);
 
-/// Settings that every git gets on its command line, where no file can overrule them.
+/// Settings passed on every command line, where no configuration file can override them.
 const SETTINGS: &[&str] = &[
     "core.fsmonitor=false",
     "core.fsync=committed,loose-object,reference",
@@ -38,7 +38,8 @@ const SETTINGS: &[&str] = &[
     "maintenance.auto=false",
     "receive.autogc=false",
     "transfer.advertiseSID=false",
-    // What was accepted once is not judged again when it is copied: old histories hold odd objects.
+    // Do not fsck objects again when replicating them: old histories contain malformed objects that
+    // were already accepted.
     "transfer.fsckObjects=false",
     "fetch.fsckObjects=false",
     "fetch.writeCommitGraph=false",
@@ -52,26 +53,26 @@ const SETTINGS: &[&str] = &[
     "http.lowSpeedLimit=1",
     "http.lowSpeedTime=60",
     "credential.helper=",
-    // Repositories are the agent's own, whoever the files' owner is on a moved disk.
+    // The repositories belong to the agent even if a moved disk has a different file owner.
     "safe.directory=*",
 ];
 
-/// How git is run on this fileserver.
+/// Builds git commands for this fileserver.
 #[derive(Debug, Clone)]
 pub struct Git {
-    shared: Arc<Shared>,
+    shared: Arc<GitState>,
 }
 
 #[derive(Debug)]
-struct Shared {
+struct GitState {
     version: String,
-    empty: PathBuf,
+    empty_dir: PathBuf,
     path: OsString,
     running: AtomicI64,
     reaper: TaskTracker,
 }
 
-/// One git command, with every fixed setting in place.
+/// A git command with all fixed settings applied.
 #[derive(Debug)]
 pub struct GitCommand {
     git: Git,
@@ -81,61 +82,61 @@ pub struct GitCommand {
     settings: Vec<(String, String)>,
     lock: Option<PathBuf>,
     is_noise: fn(&str) -> bool,
-    refused: Option<std::io::Error>,
+    env_error: Option<std::io::Error>,
 }
 
-/// Why git did not run to its end.
+/// The reason a git process did not run to completion.
 #[derive(Debug, thiserror::Error)]
 pub enum GitError {
-    /// It could not be started.
+    /// The process could not be spawned.
     #[error("cannot start git")]
     Start(#[source] std::io::Error),
-    /// It was ended because the work was cancelled.
+    /// The process was terminated because the operation was cancelled.
     #[error("git was cancelled")]
     Cancelled,
-    /// It ran for too long.
-    #[error("git took longer than allowed")]
+    /// The process exceeded its timeout.
+    #[error("git timed out")]
     TimedOut,
-    /// It wrote more than allowed.
+    /// The output exceeded the size limit.
     #[error("git wrote more than {0} bytes")]
-    TooMuch(usize),
-    /// Talking to it failed.
-    #[error("talking to git failed")]
+    OutputTooLarge(usize),
+    /// I/O with the process failed.
+    #[error("communication with git failed")]
     Io(#[source] std::io::Error),
 }
 
 impl Git {
-    /// Finds git on the PATH and an empty directory for hooks below `root`; refuses versions before 2.39.
+    /// Finds git 2.39 or newer on `PATH` and creates an empty hooks directory under `root`.
     ///
     /// # Errors
-    /// When there is no git, or an older one.
+    /// Fails if git is missing or too old.
     pub fn find(root: &Path) -> anyhow::Result<Self> {
-        let empty = empty_directory(root)?;
+        let empty_dir = empty_directory(root)?;
         let path = std::env::var_os("PATH").unwrap_or_else(|| "/usr/local/bin:/usr/bin:/bin".into());
         let version = version_on(&path)?;
-        let number =
-            parse_version(&version).with_context(|| format!("cannot read git's version {version:?}"))?;
-        if number < OLDEST {
-            anyhow::bail!("git {version} is too old: {}.{} or newer is needed", OLDEST.0, OLDEST.1);
+        let parsed =
+            parse_version(&version).with_context(|| format!("cannot parse git version {version:?}"))?;
+        if parsed < MIN_VERSION {
+            anyhow::bail!("git {version} is too old: {}.{} or newer is needed", MIN_VERSION.0, MIN_VERSION.1);
         }
-        let shared = Shared { version, empty, path, running: AtomicI64::new(0), reaper: TaskTracker::new() };
+        let shared = GitState { version, empty_dir, path, running: AtomicI64::new(0), reaper: TaskTracker::new() };
         Ok(Self { shared: Arc::new(shared) })
     }
 
-    /// Its version, for example `2.47.3`.
+    /// Returns the git version, for example `2.47.3`.
     #[must_use]
     pub fn version(&self) -> &str {
         &self.shared.version
     }
 
-    /// How many run now.
+    /// Returns the number of running git processes.
     #[must_use]
     pub fn running(&self) -> i64 {
         self.shared.running.load(Ordering::Relaxed)
     }
 
-    /// A command in a repository (`None`: outside of one), with fixed settings and these arguments. Git's working
-    /// directory is the repository, so `.` names it, also after it was renamed.
+    /// Builds a command that runs in `repository`, or outside any repository for `None`. The
+    /// repository is the working directory, so `.` refers to it even after a rename.
     #[must_use]
     pub fn command(&self, repository: Option<&Path>, arguments: Vec<OsString>) -> GitCommand {
         GitCommand {
@@ -146,12 +147,12 @@ impl Git {
             settings: Vec::new(),
             lock: None,
             is_noise: |_| false,
-            refused: None,
+            env_error: None,
         }
     }
 
-    /// Waits until no git that was left to itself runs any more.
-    pub async fn settled(&self) {
+    /// Waits until all dropped git processes have been reaped.
+    pub async fn wait_for_reaper(&self) {
         self.shared.reaper.close();
         self.shared.reaper.wait().await;
         self.shared.reaper.reopen();
@@ -161,13 +162,13 @@ impl Git {
         let mut process = std::process::Command::new("git");
         process.env_clear();
         process.env("PATH", &self.shared.path);
-        process.env("HOME", &self.shared.empty);
+        process.env("HOME", &self.shared.empty_dir);
         process.env("LANG", "C").env("LC_ALL", "C");
         process.env("GIT_CONFIG_NOSYSTEM", "1").env("GIT_CONFIG_GLOBAL", "/dev/null");
         process.env("GIT_ATTR_NOSYSTEM", "1").env("GIT_NO_REPLACE_OBJECTS", "1");
         process.env("GIT_TERMINAL_PROMPT", "0");
         let mut hooks = OsString::from("core.hooksPath=");
-        hooks.push(&self.shared.empty);
+        hooks.push(&self.shared.empty_dir);
         process.arg("-c").arg(hooks);
         for setting in SETTINGS {
             process.arg("-c").arg(setting);
@@ -177,8 +178,9 @@ impl Git {
 }
 
 impl GitCommand {
-    /// Sets an allowed variable; only `GIT_PROTOCOL` (validated), `GIT_QUARANTINE_PATH`, `GIT_OBJECT_DIRECTORY` and
-    /// `GIT_ALTERNATE_OBJECT_DIRECTORIES` are. Any other makes the start fail.
+    /// Sets an environment variable. Only `GIT_PROTOCOL` (validated), `GIT_QUARANTINE_PATH`,
+    /// `GIT_OBJECT_DIRECTORY` and `GIT_ALTERNATE_OBJECT_DIRECTORIES` are allowed. Any other makes
+    /// spawning fail.
     #[must_use]
     pub fn env(mut self, name: &'static str, value: OsString) -> Self {
         let allowed = match name {
@@ -189,62 +191,63 @@ impl GitCommand {
         if allowed {
             self.variables.push((name.into(), value));
         } else {
-            self.refused =
-                Some(std::io::Error::other(format!("{name} may not have the value {}", value.display())));
+            self.env_error =
+                Some(std::io::Error::other(format!("{name} must not be set to {}", value.display())));
         }
         self
     }
 
-    /// Adds one setting through the environment, where a list of processes does not show it: for secrets.
+    /// Passes a setting through the environment so that it is hidden from process listings. Use
+    /// this for secrets.
     #[must_use]
     pub fn setting(mut self, key: impl Into<String>, value: impl Into<String>) -> Self {
         self.settings.push((key.into(), value.into()));
         self
     }
 
-    /// Lets the process (and what it starts) inherit a shared lock on this file, so that nobody can have it whole while
-    /// any of them lives.
+    /// Makes the process and its children inherit a shared lock on this file, which prevents an
+    /// exclusive lock while any of them is alive.
     #[must_use]
-    pub fn holding(mut self, lock: PathBuf) -> Self {
+    pub fn inherit_lock(mut self, lock: PathBuf) -> Self {
         self.lock = Some(lock);
         self
     }
 
-    /// Says which lines of its own words matter little: most of the room for words is left to the others, however many
-    /// of these come first.
+    /// Sets a predicate for unimportant stderr lines. They may fill only a small part of the stderr
+    /// buffer, which leaves space for later errors.
     #[must_use]
     pub fn with_noise(mut self, is_noise: fn(&str) -> bool) -> Self {
         self.is_noise = is_noise;
         self
     }
 
-    /// Runs to the end: `input` on its standard input, at most `most` bytes of output.
+    /// Runs git to completion with `input` on stdin and a size limit on stdout.
     ///
     /// # Errors
-    /// As [`GitError`]; an exit code other than 0 is an answer.
+    /// See [`GitError`]. A non-zero exit code is not an error.
     pub async fn run(
         self,
         input: &[u8],
-        most: usize,
-        within: std::time::Duration,
+        max_output: usize,
+        timeout: std::time::Duration,
         cancel: &CancellationToken,
     ) -> Result<GitOutput, GitError> {
-        self.spawn()?.converse(input, most, within, cancel).await
+        self.spawn()?.communicate(input, max_output, timeout, cancel).await
     }
 
-    /// Starts it with pipes for the caller to stream through.
+    /// Spawns git with pipes for streaming.
     ///
     /// # Errors
-    /// When it cannot be started.
+    /// Fails if the process cannot be spawned.
     pub fn spawn(self) -> Result<RunningGit, GitError> {
-        if let Some(refused) = self.refused {
-            return Err(GitError::Start(refused));
+        if let Some(env_error) = self.env_error {
+            return Err(GitError::Start(env_error));
         }
         let mut process = self.git.process();
         if let Some(repository) = &self.repository {
             process.current_dir(repository).arg("--git-dir=.");
         } else {
-            process.current_dir(&self.git.shared.empty);
+            process.current_dir(&self.git.shared.empty_dir);
         }
         process.args(&self.arguments);
         process.envs(self.variables.iter().map(|(name, value)| (name, value)));
@@ -253,14 +256,14 @@ impl GitCommand {
         std::os::unix::process::CommandExt::process_group(&mut process, 0);
         let mut process = tokio::process::Command::from(process);
         if let Some(lock) = &self.lock {
-            let held = lock::share(lock).map_err(GitError::Start)?;
-            command_fds::CommandFdExt::preserved_fds(&mut process, vec![held]);
+            let lock_fd = lock::open_shared(lock).map_err(GitError::Start)?;
+            command_fds::CommandFdExt::preserved_fds(&mut process, vec![lock_fd]);
         }
-        // One that nobody asked for is no part of anything that is traced.
+        // Do not start a new trace for background work that has no parent span.
         let span = if tracing::Span::current().is_none() {
             tracing::Span::none()
         } else {
-            let command = self.arguments.first().and_then(|word| word.to_str());
+            let command = self.arguments.first().and_then(|argument| argument.to_str());
             tracing::info_span!("git", command, exit = tracing::field::Empty)
         };
         RunningGit::start(process, &self.git.shared, span, self.is_noise)
@@ -272,27 +275,27 @@ fn set_settings(process: &mut std::process::Command, settings: &[(String, String
         return;
     }
     process.env("GIT_CONFIG_COUNT", settings.len().to_string());
-    for (number, (key, value)) in settings.iter().enumerate() {
-        process.env(format!("GIT_CONFIG_KEY_{number}"), key);
-        process.env(format!("GIT_CONFIG_VALUE_{number}"), value);
+    for (index, (key, value)) in settings.iter().enumerate() {
+        process.env(format!("GIT_CONFIG_KEY_{index}"), key);
+        process.env(format!("GIT_CONFIG_VALUE_{index}"), value);
     }
 }
 
-/// `version=0` to `version=2`: nothing else of a client's wishes reaches git.
+/// Accepts only `version=0` to `version=2`, so that no other client parameter reaches git.
 fn is_protocol(value: &std::ffi::OsStr) -> bool {
     matches!(value.as_encoded_bytes(), b"version=0" | b"version=1" | b"version=2")
 }
 
-/// A directory that stays empty: where git looks for hooks, and what it takes for a home.
+/// Creates the empty directory that git uses as its hooks path and `HOME`.
 fn empty_directory(root: &Path) -> anyhow::Result<PathBuf> {
-    let empty = root.join("empty");
-    std::fs::create_dir_all(&empty).with_context(|| format!("cannot make {}", empty.display()))?;
-    let empty = empty.canonicalize().with_context(|| format!("cannot find {}", empty.display()))?;
-    let stranger = std::fs::read_dir(&empty)?.next();
-    if let Some(Ok(stranger)) = stranger {
-        anyhow::bail!("{} must stay empty, but something stands there", stranger.path().display());
+    let empty_dir = root.join("empty");
+    std::fs::create_dir_all(&empty_dir).with_context(|| format!("cannot create {}", empty_dir.display()))?;
+    let empty_dir = empty_dir.canonicalize().with_context(|| format!("cannot resolve {}", empty_dir.display()))?;
+    let entry = std::fs::read_dir(&empty_dir)?.next();
+    if let Some(Ok(entry)) = entry {
+        anyhow::bail!("unexpected file {}: its directory must be empty", entry.path().display());
     }
-    Ok(empty)
+    Ok(empty_dir)
 }
 
 fn version_on(path: &std::ffi::OsStr) -> anyhow::Result<String> {

@@ -1,196 +1,201 @@
-//! What this agent holds, and what changed without its own doing.
+//! Tracks the replicas on this fileserver and detects external modifications.
 //!
-//! Each repository has a fingerprint that is expected, kept on disk after every write of the
-//! agent's own, and one that was last seen by the sweep. Where the two differ the entry is
-//! `changed`, and stays so until a verification looked; so damage done while the agent was down
-//! is noticed too. What is being written now is not judged. No file's content is read here.
+//! Each repository has an expected fingerprint, persisted after every write by the agent, and the
+//! fingerprint last observed by the scan. If they differ, the entry is marked `changed` until it is
+//! verified. This also detects corruption that occurred while the agent was down. Repositories that
+//! are being written are skipped. File contents are never read.
 
-mod failed;
-pub(super) mod look;
-mod pushed;
-pub(super) mod sweep;
+mod failures;
+pub(super) mod fingerprint;
+mod push_tracking;
+pub(super) mod scan;
 
-use super::content::identity;
-use super::durable::{self, Sync};
-use super::layout::Layout;
+use super::storage::identity;
+use super::durable::{self, Durability};
+use super::layout::RootLayout;
 use crate::model::Millis;
 use crate::model::id::RepositoryId;
 use crate::model::wire::{InventoryEntry, InventoryPage};
-use failed::Failed;
-use look::{Looked, Print};
+use failures::FailureTracker;
+use fingerprint::{DiskSnapshot, MetadataDigest};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::ops::Bound;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
-/// The longest page.
-pub(super) const LONGEST_PAGE: usize = 5_000;
+/// Maximum number of entries in a page.
+pub(super) const MAX_PAGE_SIZE: usize = 5_000;
 
-/// A look at a repository, to be accepted later as what is expected.
+/// A snapshot of a repository's state that can later be accepted as the expected state.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Fingerprint {
-    print: Option<Print>,
-    /// The inventory's generation when it was taken.
+    digest: Option<MetadataDigest>,
+    /// The inventory generation at the time of the snapshot.
     generation: i64,
 }
 
-/// All entries. Small: 80 bytes a repository.
+/// In-memory index of all replicas, at 80 bytes per repository.
 #[derive(Debug)]
 pub(super) struct Inventory {
-    layout: Layout,
-    inner: Mutex<Inner>,
+    layout: RootLayout,
+    inner: Mutex<InventoryState>,
 }
 
 #[derive(Debug, Default)]
-struct Inner {
+struct InventoryState {
     entries: BTreeMap<RepositoryId, Entry>,
-    marks: HashMap<RepositoryId, Marks>,
+    activity: HashMap<RepositoryId, Activity>,
     generation: i64,
     complete: bool,
-    /// Bytes of all entries.
+    /// Total size of all entries in bytes.
     used: i64,
-    trouble: Option<String>,
+    scan_error: Option<String>,
     locks_removed: u64,
-    failed: Failed,
+    failed: FailureTracker,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
 struct Entry {
-    seen: Option<Print>,
-    expected: Option<Print>,
+    observed: Option<MetadataDigest>,
+    expected: Option<MetadataDigest>,
     generation: i64,
     bytes: i64,
-    /// Bytes beside the packs, as last measured.
-    rest: i64,
+    /// Bytes outside packs, as last measured.
+    non_pack_bytes: i64,
     changed: bool,
-    /// As it stands beside the repository; 0: not known.
+    /// Version from the identity file; 0 if unknown.
     version: i64,
-    /// The sweep that last met it.
-    sweep: u32,
+    /// The last scan that found this repository.
+    last_scan: u32,
 }
 
-/// What the agent does with a repository right now: a push may write while it is verified or packed.
+/// The agent's current activity in a repository. A push may write during a verification or repack.
 #[derive(Debug, Clone, Copy, Default)]
-struct Marks {
+struct Activity {
     writing: u32,
-    looking: Option<i64>,
+    verifying: Option<i64>,
 }
 
-/// Says that the agent works on a repository, for as long as this lives.
+/// Marks a repository as being written or verified, until dropped.
 #[derive(Debug)]
-pub(super) struct Marked {
+pub(super) struct ActivityGuard {
     inventory: Arc<Inventory>,
     id: RepositoryId,
     writes: bool,
 }
 
-/// What stands in a `.seen` file.
+/// Contents of a `.seen` file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
-struct Kept {
-    expected: Print,
+struct PersistedEntry {
+    expected: MetadataDigest,
     rest: i64,
     #[serde(default)]
     version: i64,
 }
 
 impl Inventory {
-    pub(super) fn new(layout: Layout) -> Arc<Self> {
+    pub(super) fn new(layout: RootLayout) -> Arc<Self> {
         Arc::new(Self { layout, inner: Mutex::default() })
     }
 
-    /// The agent begins to write: the sweep does not judge what it sees until the mark is gone.
-    pub(super) fn mark_writing(self: &Arc<Self>, id: RepositoryId) -> Marked {
-        self.lock().marks.entry(id).or_default().writing += 1;
-        Marked { inventory: Arc::clone(self), id, writes: true }
+    /// Marks the start of a write. The scan skips the repository until the guard is dropped.
+    pub(super) fn mark_writing(self: &Arc<Self>, id: RepositoryId) -> ActivityGuard {
+        self.lock().activity.entry(id).or_default().writing += 1;
+        ActivityGuard { inventory: Arc::clone(self), id, writes: true }
     }
 
-    /// The agent begins to verify: what is there now is to be accepted when it came to an answer, so
-    /// that neither a change amid it nor a verification that was broken off is taken for verified.
-    pub(super) fn mark_looking(self: &Arc<Self>, id: RepositoryId) -> io::Result<(Marked, Fingerprint)> {
+    /// Marks the start of a verification. The returned fingerprint is accepted only once the
+    /// verification completes, so neither a concurrent change nor an aborted verification counts as
+    /// verified.
+    pub(super) fn mark_verifying(self: &Arc<Self>, id: RepositoryId) -> io::Result<(ActivityGuard, Fingerprint)> {
         let fingerprint = self.fingerprint(id)?;
-        self.lock().marks.entry(id).or_default().looking = Some(fingerprint.generation);
-        Ok((Marked { inventory: Arc::clone(self), id, writes: false }, fingerprint))
+        self.lock().activity.entry(id).or_default().verifying = Some(fingerprint.generation);
+        Ok((ActivityGuard { inventory: Arc::clone(self), id, writes: false }, fingerprint))
     }
 
-    /// What is there now.
+    /// Computes the current fingerprint.
     pub(super) fn fingerprint(&self, id: RepositoryId) -> io::Result<Fingerprint> {
         let generation = self.lock().generation;
-        let print = look::look(&self.layout.repository(id))?.map(|looked| looked.print);
-        Ok(Fingerprint { print, generation })
+        let digest = fingerprint::inspect(&self.layout.repository(id))?.map(|snapshot| snapshot.digest);
+        Ok(Fingerprint { digest, generation })
     }
 
-    /// The agent itself changed this repository, or verified it: see [`super::store::Store::touched`].
+    /// Records that the agent modified or verified this repository. See
+    /// [`super::store::ReplicaStore::touched`].
     pub(super) fn touched(&self, id: RepositoryId) -> io::Result<i64> {
-        let marks = self.lock().marks.get(&id).copied().unwrap_or_default();
-        if let Some(generation) = marks.looking {
-            // Accepted by the server, once the verification came to an answer.
+        let activity = self.lock().activity.get(&id).copied().unwrap_or_default();
+        if let Some(generation) = activity.verifying {
+            // The server accepts the fingerprint when the verification completes.
             return Ok(generation);
         }
         let generation = self.lock().generation;
-        let looked = look::look(&self.layout.repository(id))?;
-        self.settle(id, looked.as_ref(), generation)
+        let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
+        self.record_expected(id, snapshot.as_ref(), generation)
     }
 
-    /// What was looked at is what is expected. Returns the generation whose flag that answers: of a
-    /// change that was noticed after the look the flag stays.
+    /// Accepts `fingerprint` as the expected state. Returns the generation up to which the
+    /// `changed` flag is resolved. A change detected after the fingerprint was taken stays flagged.
     pub(super) fn accept(&self, id: RepositoryId, fingerprint: Fingerprint) -> io::Result<i64> {
-        let looked = look::look(&self.layout.repository(id))?;
-        let now = looked.as_ref().map(|looked| looked.print);
-        // What a push wrote while this was verified is the agent's own doing.
-        let own = self.lock().entries.get(&id).is_some_and(|entry| !entry.changed && entry.expected == now);
-        if now == fingerprint.print || own {
-            return self.settle(id, looked.as_ref(), fingerprint.generation);
+        let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
+        let current = snapshot.as_ref().map(|snapshot| snapshot.digest);
+        // Changes made by a push during the verification are expected.
+        let is_own_change = self.lock().entries.get(&id).is_some_and(|entry| !entry.changed && entry.expected == current);
+        if current == fingerprint.digest || is_own_change {
+            return self.record_expected(id, snapshot.as_ref(), fingerprint.generation);
         }
         let mut inner = self.lock();
         inner.entry(id, |entry| {
-            entry.expected = fingerprint.print;
-            entry.seen = now;
+            entry.expected = fingerprint.digest;
+            entry.observed = current;
             entry.changed = true;
         });
         let entry = inner.entries.get(&id).copied().unwrap_or_default();
         drop(inner);
-        self.keep(id, entry)?;
+        self.persist(id, entry)?;
         Ok(fingerprint.generation)
     }
 
-    /// Git failed in this repository while it served, or it gave others what is damaged: it is to be verified.
+    /// Flags the repository for verification because git failed while serving it or a peer received
+    /// corrupt data from it.
     pub(super) fn flag(&self, id: RepositoryId) {
         let mut inner = self.lock();
-        inner.failed.fail(id);
-        if inner.entries.get(&id).is_some_and(|entry| entry.seen.is_some() && !entry.changed) {
+        inner.failed.record_failure(id);
+        if inner.entries.get(&id).is_some_and(|entry| entry.observed.is_some() && !entry.changed) {
             inner.entry(id, |entry| entry.changed = true);
         }
     }
 
-    /// Like [`Self::flag`], for corruption that the agent verified itself: the hourly limit on deep checks is lifted.
+    /// Like [`Self::flag`], for corruption that the agent verified itself: the hourly limit on deep
+    /// checks is lifted.
     pub(super) fn flag_corrupt(&self, id: RepositoryId) {
         self.lock().failed.forget(id);
         self.flag(id);
     }
 
-    /// Whether that happened since every object was last found whole: then they are to be checked again, but not more
-    /// often than once an hour, whatever its readers ask for.
-    pub(super) fn is_doubtful(&self, id: RepositoryId, now: Millis) -> bool {
+    /// Whether the repository was flagged since its last clean full check and needs another.
+    /// Limited to once an hour, regardless of client requests.
+    pub(super) fn needs_full_check(&self, id: RepositoryId, now: Millis) -> bool {
         self.lock().failed.is_due(id, now)
     }
 
-    /// How often it happened since then.
+    /// Returns the number of failures since the last clean full check.
     pub(super) fn failures(&self, id: RepositoryId) -> u64 {
         self.lock().failed.count(id)
     }
 
-    /// Every object was found whole, by a check that began after so many failures.
-    pub(super) fn found_whole(&self, id: RepositoryId, failures: u64, now: Millis) {
-        self.lock().failed.answer(id, failures, now);
+    /// Records a clean full check that started when the failure count was `failures`.
+    pub(super) fn record_clean_check(&self, id: RepositoryId, failures: u64, now: Millis) {
+        self.lock().failed.record_clean_check(id, failures, now);
     }
 
-    /// A new copy takes the place of what failed.
-    pub(super) fn made_anew(&self, id: RepositoryId) {
+    /// Clears the failure history after the replica has been rebuilt.
+    pub(super) fn record_rebuild(&self, id: RepositoryId) {
         self.lock().failed.forget(id);
     }
 
-    /// Entries above a generation, in the order of repositories, after one of them.
+    /// Returns entries with a generation above `since`, ordered by repository ID and starting after
+    /// `after`.
     pub(super) fn page(
         &self,
         start_id: &str,
@@ -198,7 +203,7 @@ impl Inventory {
         after: RepositoryId,
         limit: usize,
     ) -> InventoryPage {
-        let limit = limit.clamp(1, LONGEST_PAGE);
+        let limit = limit.clamp(1, MAX_PAGE_SIZE);
         let inner = self.lock();
         let mut page = InventoryPage {
             start_id: start_id.to_owned(),
@@ -209,8 +214,8 @@ impl Inventory {
         if since >= inner.generation {
             return page;
         }
-        let rest = inner.entries.range((Bound::Excluded(after), Bound::Unbounded));
-        for (id, entry) in rest.filter(|(_, entry)| entry.generation > since) {
+        let remaining = inner.entries.range((Bound::Excluded(after), Bound::Unbounded));
+        for (id, entry) in remaining.filter(|(_, entry)| entry.generation > since) {
             if page.entries.len() == limit {
                 page.more = true;
                 break;
@@ -218,7 +223,7 @@ impl Inventory {
             page.entries.push(InventoryEntry {
                 repository: *id,
                 generation: entry.generation,
-                present: entry.seen.is_some(),
+                present: entry.observed.is_some(),
                 changed: entry.changed,
                 bytes: entry.bytes,
                 version: entry.version,
@@ -227,96 +232,98 @@ impl Inventory {
         page
     }
 
-    /// The generation, and whether the first sweep is complete.
+    /// Returns the generation and whether the first scan is complete.
     pub(super) fn progress(&self) -> (i64, bool) {
         let inner = self.lock();
         (inner.generation, inner.complete)
     }
 
-    /// Locks of dead gits that were removed since this start.
+    /// Returns the number of stale git lock files removed since startup.
     pub(super) fn locks_removed(&self) -> i64 {
         i64::try_from(self.lock().locks_removed).unwrap_or(i64::MAX)
     }
 
-    /// Notes locks of dead gits that were removed in passing.
-    pub(super) fn note_locks(&self, removed: usize) {
+    /// Counts stale git lock files that another operation removed.
+    pub(super) fn record_removed_locks(&self, removed: usize) {
         self.lock().locks_removed += removed as u64;
     }
 
-    /// The highest number of all entries.
+    /// Returns the highest repository ID in the inventory.
     pub(super) fn highest(&self) -> RepositoryId {
         self.lock().entries.keys().next_back().copied().unwrap_or(RepositoryId(0))
     }
 
-    /// Bytes of one repository, as last measured.
+    /// Returns the last measured size of a repository in bytes.
     pub(super) fn bytes(&self, id: RepositoryId) -> i64 {
         self.lock().entries.get(&id).map_or(0, |entry| entry.bytes)
     }
 
-    /// Bytes of all repositories.
+    /// Returns the total size of all repositories in bytes.
     pub(super) fn used(&self) -> i64 {
         self.lock().used
     }
 
-    /// What kept the last sweep from seeing all.
-    pub(super) fn trouble(&self) -> Option<String> {
-        self.lock().trouble.clone()
+    /// Returns the error that made the last scan incomplete, if any.
+    pub(super) fn scan_error(&self) -> Option<String> {
+        self.lock().scan_error.clone()
     }
 
-    /// What is there is what is expected from now on, unless something was noticed after `looked_at`.
-    fn settle(&self, id: RepositoryId, looked: Option<&Looked>, looked_at: i64) -> io::Result<i64> {
-        let bytes = match looked {
-            Some(_) => look::measure(&self.layout.repository(id))?,
+    /// Records the current state as expected. The `changed` flag stays set if it was raised after
+    /// the given generation.
+    fn record_expected(&self, id: RepositoryId, snapshot: Option<&DiskSnapshot>, snapshot_generation: i64) -> io::Result<i64> {
+        let bytes = match snapshot {
+            Some(_) => fingerprint::disk_usage(&self.layout.repository(id))?,
             None => 0,
         };
-        let version = self.version_beside(id);
+        let version = self.committed_version(id);
         let mut inner = self.lock();
-        let later = inner.entries.get(&id).is_some_and(|entry| entry.changed && entry.generation > looked_at);
-        let print = looked.map(|looked| looked.print);
+        let changed_since = inner.entries.get(&id).is_some_and(|entry| entry.changed && entry.generation > snapshot_generation);
+        let digest = snapshot.map(|snapshot| snapshot.digest);
         let generation = inner.entry(id, |entry| {
-            entry.expected = print;
-            entry.seen = print;
-            entry.changed = later;
+            entry.expected = digest;
+            entry.observed = digest;
+            entry.changed = changed_since;
             entry.bytes = bytes;
             entry.version = version;
-            entry.rest = looked.map_or(0, |looked| bytes.saturating_sub(looked.packs));
+            entry.non_pack_bytes = snapshot.map_or(0, |snapshot| bytes.saturating_sub(snapshot.pack_bytes));
         });
         let entry = inner.entries.get(&id).copied().unwrap_or_default();
         drop(inner);
-        self.keep(id, entry)?;
-        Ok(if entry.changed { looked_at } else { generation })
+        self.persist(id, entry)?;
+        Ok(if entry.changed { snapshot_generation } else { generation })
     }
 
-    /// Keeps what is expected. Not synced: what a power cut loses is only verified once more.
-    fn keep(&self, id: RepositoryId, entry: Entry) -> io::Result<()> {
-        let path = self.layout.seen(id);
+    /// Persists the expected state without fsync. Losing it in a power failure only causes an extra
+    /// verification.
+    fn persist(&self, id: RepositoryId, entry: Entry) -> io::Result<()> {
+        let path = self.layout.fingerprint_file(id);
         let Some(expected) = entry.expected else {
             return match std::fs::remove_file(&path) {
                 Err(error) if error.kind() != io::ErrorKind::NotFound => Err(error),
                 _ => Ok(()),
             };
         };
-        let text = serde_json::to_vec(&Kept { expected, rest: entry.rest, version: entry.version })?;
-        durable::write(&path, &text, Sync::Whole)
+        let text = serde_json::to_vec(&PersistedEntry { expected, rest: entry.non_pack_bytes, version: entry.version })?;
+        durable::write(&path, &text, Durability::Atomic)
     }
 
-    /// The version that was last committed in it, by what stands beside it; 0: nothing readable does.
-    fn version_beside(&self, id: RepositoryId) -> i64 {
+    /// Returns the last committed version from the identity file, or 0 if the file is unreadable.
+    fn committed_version(&self, id: RepositoryId) -> i64 {
         identity::read(&self.layout.identity(id)).map_or(0, |identity| identity.version)
     }
 
-    fn lock(&self) -> MutexGuard<'_, Inner> {
+    fn lock(&self) -> MutexGuard<'_, InventoryState> {
         self.inner.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-impl Inner {
-    /// Whether the agent writes in it now.
-    fn is_written(&self, id: RepositoryId) -> bool {
-        self.marks.get(&id).is_some_and(|marks| marks.writing > 0)
+impl InventoryState {
+    /// Whether the agent is currently writing to the repository.
+    fn is_being_written(&self, id: RepositoryId) -> bool {
+        self.activity.get(&id).is_some_and(|activity| activity.writing > 0)
     }
 
-    /// Changes an entry, under a new generation, and keeps the sum of bytes.
+    /// Updates an entry under a new generation and maintains the byte total.
     fn entry(&mut self, id: RepositoryId, change: impl FnOnce(&mut Entry)) -> i64 {
         self.generation += 1;
         let entry = self.entries.entry(id).or_default();
@@ -328,17 +335,17 @@ impl Inner {
     }
 }
 
-impl Drop for Marked {
+impl Drop for ActivityGuard {
     fn drop(&mut self) {
         let mut inner = self.inventory.lock();
-        let Some(marks) = inner.marks.get_mut(&self.id) else { return };
+        let Some(activity) = inner.activity.get_mut(&self.id) else { return };
         if self.writes {
-            marks.writing = marks.writing.saturating_sub(1);
+            activity.writing = activity.writing.saturating_sub(1);
         } else {
-            marks.looking = None;
+            activity.verifying = None;
         }
-        if marks.writing == 0 && marks.looking.is_none() {
-            inner.marks.remove(&self.id);
+        if activity.writing == 0 && activity.verifying.is_none() {
+            inner.activity.remove(&self.id);
         }
     }
 }

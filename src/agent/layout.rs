@@ -1,81 +1,81 @@
-//! Where things are below an agent's root. Paths come from numbers alone: a client's string never becomes one.
+//! Directory layout under an agent's root. Paths are built only from IDs, never from client input.
 //!
 //! ```text
-//! ROOT/fleet.json                       fleet, fileserver, root id, format
-//! ROOT/agent.lock                       held (flock) by the one agent that works here
-//! ROOT/parts.json                       the parts that may ask, as the controller last said
-//! ROOT/repositories/ab/cd/<id>.git      a repository; ab, cd: the two low bytes of its id, in hexadecimal
-//! ROOT/repositories/ab/cd/<id>.json     what it is, for rebuilding SQL from disks: `Identity`
-//! ROOT/repositories/ab/cd/<id>.seen     its fingerprint after the agent's own last write
-//! ROOT/repositories/ab/cd/<id>.lock     held (flock) by the agent's work on it and by every git that runs in it
-//! ROOT/staging/<id>-copy.git            a copy being made, or one that a later attempt goes on with
-//! ROOT/staging/<id>-<ingest>-push       objects of a push that is not prepared yet
-//! ROOT/quarantine/<id>-<time>.git       a copy set aside, `.json` beside it says why
-//! ROOT/journal/ab/cd/<id>.json          the highest epoch and fence that were seen
-//! ROOT/journal/highest.json             the highest of any repository
-//! ROOT/journal/spare                    room for epochs on a full disk
-//! ROOT/journal/pushes/<id>.json         the push that is prepared in a repository, until it is finished
-//! ROOT/self-test/                       what the self-test writes
+//! ROOT/fleet.json                    fleet, fileserver, root ID and format
+//! ROOT/agent.lock                    locked (flock) by the running agent
+//! ROOT/parts.json                    trusted components, as last sent by the controller
+//! ROOT/repositories/ab/cd/<id>.git   replica; ab and cd are the ID's two low bytes in hex
+//! ROOT/repositories/ab/cd/<id>.json  identity, for rebuilding the database from disk
+//! ROOT/repositories/ab/cd/<id>.seen  fingerprint after the agent's last write
+//! ROOT/repositories/ab/cd/<id>.lock  locked (flock) by writers and their git processes
+//! ROOT/staging/<id>-copy.git         running or resumable transfer
+//! ROOT/staging/<id>-<ingest>-push    objects of a push that is not yet prepared
+//! ROOT/quarantine/<id>-<time>.git    quarantined replica; a .json file records the reason
+//! ROOT/journal/ab/cd/<id>.json       highest epochs and fence
+//! ROOT/journal/highest.json          highest epochs across all repositories
+//! ROOT/journal/spare                 space reserved for epochs on a full disk
+//! ROOT/journal/pushes/<id>.json      prepared push, until it is finished
+//! ROOT/self-test/                    scratch files of the self-test
 //! ```
 use crate::model::id::RepositoryId;
 use std::path::{Path, PathBuf};
 
-/// Paths below a root.
+/// Builds the paths under an agent's root directory.
 #[derive(Debug, Clone)]
-pub struct Layout {
+pub struct RootLayout {
     root: PathBuf,
 }
 
-impl Layout {
-    /// The paths below this root.
+impl RootLayout {
+    /// Creates the layout for `root`.
     #[must_use]
     pub fn new(root: impl Into<PathBuf>) -> Self {
         Self { root: root.into() }
     }
 
-    /// The root.
+    /// The root directory.
     #[must_use]
     pub fn root(&self) -> &Path {
         &self.root
     }
 
-    /// The file that says whose root this is.
+    /// The file that identifies the root's owner.
     #[must_use]
     pub fn fleet_file(&self) -> PathBuf {
         self.root.join("fleet.json")
     }
 
-    /// The file whose lock says that an agent works here.
+    /// The file that the running agent locks.
     #[must_use]
     pub fn root_lock(&self) -> PathBuf {
         self.root.join("agent.lock")
     }
 
-    /// The parts that may ask.
+    /// The file that lists the trusted components.
     #[must_use]
-    pub fn parts_file(&self) -> PathBuf {
+    pub fn trusted_keys_file(&self) -> PathBuf {
         self.root.join("parts.json")
     }
 
-    /// The directory of all repositories.
+    /// The directory that contains all replicas.
     #[must_use]
     pub fn repositories(&self) -> PathBuf {
         self.root.join("repositories")
     }
 
-    /// The directory of copies being made.
+    /// The directory for incomplete transfers, imports and pushes.
     #[must_use]
     pub fn staging(&self) -> PathBuf {
         self.root.join("staging")
     }
 
-    /// The directory of copies set aside.
+    /// The directory for quarantined replicas.
     #[must_use]
     pub fn quarantine(&self) -> PathBuf {
         self.root.join("quarantine")
     }
 
-    /// The directory of epochs and fences.
+    /// The directory for epochs and fences.
     #[must_use]
     pub fn journal(&self) -> PathBuf {
         self.root.join("journal")
@@ -87,80 +87,81 @@ impl Layout {
         self.root.join("self-test")
     }
 
-    /// A repository.
+    /// The Git directory of a replica.
     #[must_use]
     pub fn repository(&self, id: RepositoryId) -> PathBuf {
-        beside(&self.repositories(), id, "git")
+        sharded_path(&self.repositories(), id, "git")
     }
 
-    /// What a repository is.
+    /// The identity file of a replica.
     #[must_use]
     pub fn identity(&self, id: RepositoryId) -> PathBuf {
-        beside(&self.repositories(), id, "json")
+        sharded_path(&self.repositories(), id, "json")
     }
 
     /// The file that records the latest removal or undelete of a repository.
     #[must_use]
     pub fn removal_marker(&self, id: RepositoryId) -> PathBuf {
-        beside(&self.repositories(), id, "removal")
+        sharded_path(&self.repositories(), id, "removal")
     }
 
-    /// What a repository looked like after the agent's own last write.
+    /// The file that stores a replica's fingerprint after the agent's last write.
     #[must_use]
-    pub fn seen(&self, id: RepositoryId) -> PathBuf {
-        beside(&self.repositories(), id, "seen")
+    pub fn fingerprint_file(&self, id: RepositoryId) -> PathBuf {
+        sharded_path(&self.repositories(), id, "seen")
     }
 
-    /// The lock of a repository.
+    /// The lock file of a repository.
     #[must_use]
     pub fn lock(&self, id: RepositoryId) -> PathBuf {
-        beside(&self.repositories(), id, "lock")
+        sharded_path(&self.repositories(), id, "lock")
     }
 
-    /// The highest epochs of any repository.
+    /// The file that stores the highest epochs across all repositories.
     #[must_use]
     pub fn highest_epochs(&self) -> PathBuf {
         self.journal().join("highest.json")
     }
 
-    /// The file that epochs are written into on a full disk.
+    /// The spare file used to write epochs on a full disk.
     #[must_use]
     pub fn spare_epochs(&self) -> PathBuf {
         self.journal().join("spare")
     }
 
-    /// The directory of pushes that are prepared.
+    /// The directory for records of prepared pushes.
     #[must_use]
     pub fn prepared_pushes(&self) -> PathBuf {
         self.journal().join("pushes")
     }
 
-    /// The push that is prepared in a repository.
+    /// The record of a repository's prepared push.
     #[must_use]
     pub fn prepared_push(&self, id: RepositoryId) -> PathBuf {
         self.prepared_pushes().join(format!("{id}.json"))
     }
 
-    /// Where the objects of a push wait. The name is the agent's own, never a client's.
+    /// The staging directory for a push's objects. `name` is generated by the agent, never by a
+    /// client.
     #[must_use]
     pub fn ingest(&self, id: RepositoryId, name: &str) -> PathBuf {
-        self.staging().join(format!("{id}-{name}{INGEST}"))
+        self.staging().join(format!("{id}-{name}{INGEST_SUFFIX}"))
     }
 
-    /// The epochs of a repository.
+    /// The epoch journal of a repository.
     #[must_use]
-    pub fn journal_of(&self, id: RepositoryId) -> PathBuf {
-        beside(&self.journal(), id, "json")
+    pub fn epoch_journal(&self, id: RepositoryId) -> PathBuf {
+        sharded_path(&self.journal(), id, "json")
     }
 }
 
-/// How the directory of a push's objects ends.
-pub(super) const INGEST: &str = "-push";
+/// Suffix of a push's staging directory.
+pub(super) const INGEST_SUFFIX: &str = "-push";
 
-/// The two levels of directories keep each directory small with millions of repositories.
-fn beside(directory: &Path, id: RepositoryId, ending: &str) -> PathBuf {
+/// Shards by two directory levels, which keeps directories small with millions of repositories.
+fn sharded_path(directory: &Path, id: RepositoryId, extension: &str) -> PathBuf {
     let [.., high, low] = id.0.to_be_bytes();
-    directory.join(format!("{high:02x}")).join(format!("{low:02x}")).join(format!("{id}.{ending}"))
+    directory.join(format!("{high:02x}")).join(format!("{low:02x}")).join(format!("{id}.{extension}"))
 }
 
 #[cfg(test)]
@@ -168,12 +169,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn paths_are_sharded_by_the_two_low_bytes_of_the_number() {
-        let layout = Layout::new("/r");
+    fn shards_paths_by_two_low_bytes_of_id() {
+        let layout = RootLayout::new("/r");
         assert_eq!(
             layout.repository(RepositoryId(0x01_ab_cd)),
             Path::new("/r/repositories/ab/cd/109517.git")
         );
-        assert_eq!(layout.journal_of(RepositoryId(1)), Path::new("/r/journal/00/01/1.json"));
+        assert_eq!(layout.epoch_journal(RepositoryId(1)), Path::new("/r/journal/00/01/1.json"));
     }
 }

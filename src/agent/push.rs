@@ -1,217 +1,224 @@
-//! Pushes on their way through this agent: announced, streamed, ready, prepared, ended; and who may end them.
+//! The life cycle of a push on an agent: announced, receiving, ready, prepared, finished.
 //!
-//! Each one is bounded in age, and all are bounded in number. A prepared one has a task of its own that holds the
-//! right to push and ends the change whatever happens to its caller: by a verdict, by a fence, by a newer push, by
-//! this machine's own clock, or because the agent stops. Nothing here survives the agent: what it left is mended at
-//! its next start.
+//! Push sessions are limited in age and number. A prepared push runs in its own task, which holds
+//! the push lock and always ends the transaction, whatever happens to the caller. A commit or abort
+//! request, a fence, a newer push, a local timeout or shutdown ends it. Sessions are not persisted;
+//! interrupted pushes are recovered at the next startup.
 
-mod ended;
+mod finished;
 mod sessions;
 
-use super::content::{self, Prepared};
-use super::epochs::Purpose;
-use super::server::Agent;
+use super::storage::{self, PreparedPush};
+use super::fencing::PushPurpose;
+use super::server::AgentState;
 use crate::model::id::RepositoryId;
-use crate::model::wire::push::{FinishAnswer, FinishRequest, PrepareRequest, Vote};
-use crate::model::wire::{Refusal, RefusalCode};
-use sessions::Taken;
-pub(super) use sessions::{Finishing, Order, Pushes};
+use crate::model::wire::push::{FinishResponse, FinishRequest, PrepareRequest, Vote};
+use crate::model::wire::{RpcError, RpcErrorCode};
+use sessions::PreparingPush;
+pub(super) use sessions::{FinishTarget, PushDecision, PushSessions};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-/// How long a git of an earlier agent is waited for before its repository is left to a settlement.
-const ORPHANS: Duration = Duration::from_secs(15);
+/// How long to wait for a previous agent's git process before leaving the repository to push
+/// recovery.
+const ORPHAN_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// Bounds of pushes.
+/// Limits and timeouts for pushes.
 #[derive(Debug, Clone, Copy)]
 pub struct PushSettings {
-    /// Packs that are taken in at a time; more wait ten seconds and are then refused as busy. Default: 64.
-    pub at_once: usize,
-    /// Pushes between their announcement and their end. Default: 1,024.
-    pub most: usize,
-    /// How long one that was announced waits for its pack, which its router sends at once. Default: a minute.
-    pub announced: Duration,
-    /// How long one waits with its objects for its turn. Default: ten minutes.
-    pub waits: Duration,
-    /// How long of that it keeps its copy's old packs from being deleted, and at most as long again: nobody can tell one
-    /// that waits from one whose router is gone. Default: 30 seconds, well within what a packing waits for.
-    pub holds: Duration,
-    /// How long it stays prepared after its vote, and for each of its commands. Default: ten seconds, and a
-    /// millisecond.
-    pub prepared: (Duration, Duration),
-    /// More loose references than these are packed behind a push, once nobody has pushed for so long: the next push ends a
-    /// packing, and one that never comes to its end helps nobody. Default: 20,000, which are read in half a second, and ten
-    /// seconds.
-    pub loose: (usize, Duration),
+    /// Maximum concurrent pack uploads. Further uploads wait ten seconds and are then rejected as
+    /// busy. Default: 64.
+    pub max_concurrent_uploads: usize,
+    /// Maximum number of open push sessions. Default: 1,024.
+    pub max_sessions: usize,
+    /// How long an announced push waits for its pack, which the router sends immediately. Default:
+    /// one minute.
+    pub announce_timeout: Duration,
+    /// How long a push with staged objects waits to be prepared. Default: ten minutes.
+    pub ready_timeout: Duration,
+    /// How long a waiting push pins the replica's old packs; release may take up to twice this
+    /// time. A waiting push is indistinguishable from one whose router has died. Default: 30
+    /// seconds, well below the time that a repack waits.
+    pub pin_timeout: Duration,
+    /// How long a push stays prepared after its vote: a base time plus a time per command. Default:
+    /// ten seconds plus one millisecond.
+    pub prepare_timeout: (Duration, Duration),
+    /// Loose ref threshold and idle time. Above the threshold, refs are packed after a push once
+    /// the repository has been idle for that time, because a new push would cancel the packing.
+    /// Default: 20,000 refs, which take half a second to read, and ten seconds.
+    pub pack_refs_after: (usize, Duration),
 }
 
 impl Default for PushSettings {
     fn default() -> Self {
         Self {
-            at_once: 64,
-            most: 1_024,
-            announced: Duration::from_mins(1),
-            waits: Duration::from_mins(10),
-            holds: Duration::from_secs(30),
-            prepared: (Duration::from_secs(10), Duration::from_millis(1)),
-            loose: (20_000, Duration::from_secs(10)),
+            max_concurrent_uploads: 64,
+            max_sessions: 1_024,
+            announce_timeout: Duration::from_mins(1),
+            ready_timeout: Duration::from_mins(10),
+            pin_timeout: Duration::from_secs(30),
+            prepare_timeout: (Duration::from_secs(10), Duration::from_millis(1)),
+            pack_refs_after: (20_000, Duration::from_secs(10)),
         }
     }
 }
 
-/// Prepares a push and votes. A caller that hangs up before the vote ends it.
+/// Prepares a push and returns the vote. A disconnect before the vote aborts the push.
 ///
 /// # Errors
-/// As [`content::prepare`]; `OldEpoch` behind a fence; `NotFound` where no such push is ready.
+/// See [`storage::prepare`]. Also returns `StaleEpoch` if the epoch is fenced, or `NotFound` if no
+/// such push is ready.
 pub(super) async fn prepare(
-    agent: &Arc<Agent>,
+    agent: &Arc<AgentState>,
     id: RepositoryId,
     name: &str,
     epoch: i64,
-    ask: PrepareRequest,
-) -> Result<Vote, Refusal> {
-    let taken = agent.pushes.take(id, name)?;
+    request: PrepareRequest,
+) -> Result<Vote, RpcError> {
+    let preparing = agent.pushes.take(id, name)?;
     let cancel = agent.tasks.token().child_token();
-    let (tell, told) = oneshot::channel();
-    let hung_up = cancel.clone().drop_guard();
-    agent.tasks.spawn_once(stay(Arc::clone(agent), taken, epoch, ask, cancel, tell).in_current_span());
-    let vote = told.await.unwrap_or_else(|_| Err(lost()));
-    hung_up.disarm();
+    let (vote_sender, vote_receiver) = oneshot::channel();
+    let cancel_on_drop = cancel.clone().drop_guard();
+    agent.tasks.spawn_once(run_push(Arc::clone(agent), preparing, epoch, request, cancel, vote_sender).in_current_span());
+    let vote = vote_receiver.await.unwrap_or_else(|_| Err(lost_error()));
+    cancel_on_drop.disarm();
     vote
 }
 
-/// Ends a prepared push. The same again gets the same answer, for a while.
+/// Commits or aborts a prepared push. For a limited time, a retry returns the same response.
 ///
 /// # Errors
-/// `NotFound` where no such push is known, `Cancelled` where it has ended otherwise; as [`Prepared::commit`].
+/// Returns `NotFound` for an unknown push, or `Cancelled` if it has already ended another way. See
+/// also [`Prepared::commit`].
 pub(super) async fn finish(
-    agent: &Agent,
+    agent: &AgentState,
     id: RepositoryId,
     name: &str,
     epoch: i64,
-    ask: &FinishRequest,
-) -> Result<FinishAnswer, Refusal> {
-    let orders = match agent.pushes.finish(id, name, epoch, ask.commit)? {
-        Finishing::Prepared(orders) => orders,
-        Finishing::Ended(answer) => return Ok(*answer),
+    request: &FinishRequest,
+) -> Result<FinishResponse, RpcError> {
+    let decision_sender = match agent.pushes.finish(id, name, epoch, request.commit)? {
+        FinishTarget::Prepared(decision_sender) => decision_sender,
+        FinishTarget::Finished(response) => return Ok(*response),
     };
     let (reply, replied) = oneshot::channel();
-    orders.send(Order { commit: ask.commit, reply }).await.map_err(|_| over())?;
-    replied.await.unwrap_or_else(|_| Err(over()))
+    decision_sender.send(PushDecision { commit: request.commit, reply }).await.map_err(|_| aborted_error())?;
+    replied.await.unwrap_or_else(|_| Err(aborted_error()))
 }
 
-/// One push from its preparation to its end.
-async fn stay(
-    agent: Arc<Agent>,
-    mut taken: Taken,
+/// Drives one push from prepare to commit or abort.
+async fn run_push(
+    agent: Arc<AgentState>,
+    mut preparing: PreparingPush,
     epoch: i64,
-    ask: PrepareRequest,
+    request: PrepareRequest,
     cancel: CancellationToken,
-    tell: oneshot::Sender<Result<Vote, Refusal>>,
+    vote_sender: oneshot::Sender<Result<Vote, RpcError>>,
 ) {
-    let (store, id) = (Arc::clone(&agent.store), taken.id());
-    let writer = match agent.epochs.push(id, epoch, Purpose::Prepare, &cancel).await {
+    let (store, id) = (Arc::clone(&agent.store), preparing.id());
+    let writer = match agent.epochs.push(id, epoch, PushPurpose::Prepare, &cancel).await {
         Ok(writer) => writer,
-        Err(refusal) => return drop(tell.send(Err(refusal))),
+        Err(error) => return drop(vote_sender.send(Err(error))),
     };
-    let marked = store.inventory.mark_writing(id);
+    let write_mark = store.inventory.mark_writing(id);
     let prepared =
-        async { content::prepare(&store, id, taken.ingested()?, epoch, &ask, &writer.cancel).await };
+        async { storage::prepare(&store, id, preparing.ingested()?, epoch, &request, &writer.cancel).await };
     let (prepared, vote) = match prepared.await {
         Ok((Some(prepared), vote)) => (prepared, vote),
-        Ok((None, vote)) => return drop(tell.send(Ok(vote))),
-        Err(refusal) => return drop(tell.send(Err(refusal))),
+        Ok((None, vote)) => return drop(vote_sender.send(Ok(vote))),
+        Err(error) => return drop(vote_sender.send(Err(error))),
     };
-    let (orders, ordered) = mpsc::channel(1);
-    let session = taken.prepared(epoch, orders);
-    let heard = tell.send(Ok(vote)).is_ok();
-    let order = if heard { verdict(&agent, &prepared, ordered, &writer.cancel).await } else { None };
-    let (commit, reply) = order.map_or((false, None), |order| (order.commit, Some(order.reply)));
-    let ended = if commit { prepared.commit(&store).await } else { prepared.abort(&store).await };
-    let committed = matches!(&ended, Ok(answer) if answer.committed);
-    match &ended {
-        Ok(answer) => session.ended(reply.is_some().then(|| answer.clone())),
-        Err(refusal) => {
-            tracing::warn!(repository.id = id.0, push.epoch = epoch, %refusal, "a push did not end well");
+    let (decision_sender, decision_receiver) = mpsc::channel(1);
+    let session = preparing.prepared(epoch, decision_sender);
+    let vote_delivered = vote_sender.send(Ok(vote)).is_ok();
+    let decision = if vote_delivered { wait_for_decision(&agent, &prepared, decision_receiver, &writer.cancel).await } else { None };
+    let (commit, reply) = decision.map_or((false, None), |decision| (decision.commit, Some(decision.reply)));
+    let result = if commit { prepared.commit(&store).await } else { prepared.abort(&store).await };
+    let committed = matches!(&result, Ok(response) if response.committed);
+    match &result {
+        Ok(response) => session.complete(reply.is_some().then(|| response.clone())),
+        Err(error) => {
+            tracing::warn!(repository.id = id.0, push.epoch = epoch, %error, "failed to finish push");
         }
     }
     if let Some(reply) = reply {
-        let _ = reply.send(ended);
+        let _ = reply.send(result);
     }
-    drop((marked, writer));
+    drop((write_mark, writer));
     if committed {
-        pack(&agent, id, epoch, &cancel).await;
+        pack_refs_when_idle(&agent, id, epoch, &cancel).await;
     }
 }
 
-/// Packs what this push and others left loose, once nobody has pushed for a while. Nobody waits for it but the next push,
-/// which ends it.
-async fn pack(agent: &Agent, id: RepositoryId, epoch: i64, cancel: &CancellationToken) {
-    let (most, quiet) = agent.pushes.settings().loose;
-    let is_due = content::has_loose(&agent.store, id, most).await.unwrap_or(false);
-    if !is_due || tokio::time::timeout(quiet, cancel.cancelled()).await.is_ok() {
+/// Packs loose refs once the repository has been idle. Only the next push waits for this, and
+/// cancels it.
+async fn pack_refs_when_idle(agent: &AgentState, id: RepositoryId, epoch: i64, cancel: &CancellationToken) {
+    let (max_loose, idle_time) = agent.pushes.settings().pack_refs_after;
+    let is_due = storage::has_too_many_loose_refs(&agent.store, id, max_loose).await.unwrap_or(false);
+    if !is_due || tokio::time::timeout(idle_time, cancel.cancelled()).await.is_ok() {
         return;
     }
-    // Refused where somebody has pushed since.
-    let Ok(writer) = agent.epochs.push(id, epoch, Purpose::Prepare, cancel).await else { return };
+    // This is rejected if another push has arrived meanwhile.
+    let Ok(writer) = agent.epochs.push(id, epoch, PushPurpose::Prepare, cancel).await else { return };
     let _marked = agent.store.inventory.mark_writing(id);
-    if let Err(refusal) = content::pack_loose(&agent.store, id, &writer.cancel).await
-        && refusal.code != RefusalCode::Cancelled
+    if let Err(error) = storage::pack_loose_refs(&agent.store, id, &writer.cancel).await
+        && error.code != RpcErrorCode::Cancelled
     {
-        tracing::warn!(repository.id = id.0, %refusal, "references that pushes left loose are not packed");
+        tracing::warn!(repository.id = id.0, %error, "failed to pack loose refs");
     }
 }
 
-/// Waits for the verdict; none: a fence, a newer push, the agent's stop, or the clock ends it.
-async fn verdict(
-    agent: &Agent,
-    prepared: &Prepared,
-    mut ordered: mpsc::Receiver<Order>,
+/// Waits for the decision to commit or abort. Returns `None` on a fence, a newer push, shutdown or
+/// timeout.
+async fn wait_for_decision(
+    agent: &AgentState,
+    prepared: &PreparedPush,
+    mut decision_receiver: mpsc::Receiver<PushDecision>,
     cancel: &CancellationToken,
-) -> Option<Order> {
-    let (least, each) = agent.pushes.settings().prepared;
+) -> Option<PushDecision> {
+    let (base, per_command) = agent.pushes.settings().prepare_timeout;
     let count = u32::try_from(prepared.count()).unwrap_or(u32::MAX);
     tokio::select! {
         biased;
         () = cancel.cancelled() => None,
-        order = ordered.recv() => order,
-        () = tokio::time::sleep(least + each.saturating_mul(count)) => None,
+        decision = decision_receiver.recv() => decision,
+        () = tokio::time::sleep(base + per_command.saturating_mul(count)) => None,
     }
 }
 
-/// Before the agent serves: mends the repositories in which an earlier one left a push.
-pub(super) async fn mend(agent: &Agent) {
-    let left = content::pushes_that_broke_off(&agent.store).await.unwrap_or_else(|refusal| {
-        tracing::warn!(%refusal, "cannot see which pushes broke off");
+/// Recovers the pushes that a previous agent left unfinished. Runs before the agent serves.
+pub(super) async fn recover_interrupted(agent: &AgentState) {
+    let interrupted = storage::interrupted_pushes(&agent.store).await.unwrap_or_else(|error| {
+        tracing::warn!(%error, "cannot list interrupted pushes");
         Vec::new()
     });
-    let until = tokio::time::Instant::now() + ORPHANS;
-    for id in left {
+    let deadline = tokio::time::Instant::now() + ORPHAN_TIMEOUT;
+    for id in interrupted {
         let writer = loop {
             match agent.epochs.try_write(id) {
-                None if tokio::time::Instant::now() < until => {
+                None if tokio::time::Instant::now() < deadline => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
-                tried => break tried,
+                attempt => break attempt,
             }
         };
-        let mended = match writer {
-            Some(_writer) => content::mend(&agent.store, id).await,
-            None => Err(Refusal::new(RefusalCode::Busy, "a git of an earlier agent still runs in it")),
+        let result = match writer {
+            Some(_writer) => storage::recover_push(&agent.store, id).await,
+            None => Err(RpcError::new(RpcErrorCode::Busy, "a git process started by a previous agent is still running")),
         };
-        if let Err(refusal) = mended {
-            tracing::warn!(repository.id = id.0, %refusal, "cannot mend what a push left");
+        if let Err(error) = result {
+            tracing::warn!(repository.id = id.0, %error, "cannot recover interrupted push");
         }
     }
 }
 
-fn over() -> Refusal {
-    Refusal::new(RefusalCode::Cancelled, "the prepared push has ended: fenced, too old, or the agent stops")
+fn aborted_error() -> RpcError {
+    RpcError::new(RpcErrorCode::Cancelled, "the prepared push was aborted by a fence, a timeout or shutdown")
 }
 
-fn lost() -> Refusal {
-    Refusal::new(RefusalCode::Failed, "the push was lost")
+fn lost_error() -> RpcError {
+    RpcError::new(RpcErrorCode::Failed, "the push task ended without a result")
 }

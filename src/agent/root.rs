@@ -1,78 +1,78 @@
-//! The root directory: whose it is, and that only one agent works in it.
+//! Ownership and locking of the root directory.
 //!
-//! A root is set up once, when no agent has worked in it, and never adopted: an agent that was
-//! pointed at another's disk must refuse before it changes anything.
+//! A root is initialized once, if no agent has used it, and is never adopted. An agent that is
+//! pointed at another agent's disk fails before it changes anything.
 
 use super::AgentError;
-use super::durable::{self, Sync};
-use super::layout::Layout;
-use crate::model::grant::Enrolment;
+use super::durable::{self, Durability};
+use super::layout::RootLayout;
+use crate::model::grant::Credentials;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-/// The newest form of a root that this version works with.
+/// Newest supported root format.
 const FORMAT: u32 = 1;
 
-/// How long the lock is waited for. One that was just let go may be held a moment longer: a process that is being
-/// started has every descriptor of its parent until it runs its program.
-const HANDOVER: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_millis(20);
+/// How long to wait for the lock. A released lock can stay held briefly, because a forked child
+/// keeps its parent's descriptors until it calls `exec`.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(2);
+const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(20);
 
-/// What `fleet.json` says.
+/// Contents of `fleet.json`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Owner {
+pub(super) struct RootOwner {
     pub(super) fleet: String,
     pub(super) fileserver: String,
-    /// Made once: another disk has another one.
+    /// Generated at initialization; unique to this disk.
     pub(super) root_id: String,
     pub(super) format: u32,
 }
 
-/// A root that is this agent's, for as long as this lives.
+/// Exclusive ownership of a root directory, released on drop.
 #[derive(Debug)]
-pub(super) struct Root {
-    pub(super) owner: Owner,
-    /// Its lock ends with it.
+pub(super) struct LockedRoot {
+    pub(super) owner: RootOwner,
+    /// Closing this file releases the lock.
     _lock: File,
 }
 
-/// Takes a root: checks whose it is, sets it up if it is new, and locks it. May wait for the lock as long as
-/// [`HANDOVER`]: not for a thread that others need.
-pub(super) fn take(layout: &Layout, enrolment: &Enrolment) -> Result<Root, AgentError> {
-    make(layout.root())?;
-    // Looked at before the lock file is made: a root that is refused stays as it was.
-    let owner = checked_owner(layout, enrolment)?;
+/// Checks the root's owner, initializes the root if it is new, and locks it. Blocks for up to
+/// [`LOCK_TIMEOUT`], so call it from a blocking thread.
+pub(super) fn acquire(layout: &RootLayout, credentials: &Credentials) -> Result<LockedRoot, AgentError> {
+    create_root(layout.root())?;
+    // Check before creating the lock file, so that a rejected root stays unmodified.
+    let owner = checked_owner(layout, credentials)?;
     let lock = lock(layout)?;
     let owner = match owner {
         Some(owner) => owner,
-        None => match checked_owner(layout, enrolment)? {
+        None => match checked_owner(layout, credentials)? {
             Some(owner) => owner,
-            None => set_up(layout, enrolment)?,
+            None => initialize(layout, credentials)?,
         },
     };
     for directory in [layout.repositories(), layout.staging(), layout.quarantine(), layout.journal()] {
-        durable::make_directories(&directory)
-            .map_err(AgentError::io(format!("making {}", directory.display())))?;
+        durable::create_directories(&directory)
+            .map_err(AgentError::io(format!("creating {}", directory.display())))?;
     }
-    Ok(Root { owner, _lock: lock })
+    Ok(LockedRoot { owner, _lock: lock })
 }
 
-/// Makes a root that is not there. Where none can ever be made, whoever named it named a wrong one.
-fn make(root: &Path) -> Result<(), AgentError> {
+/// Creates the root if it is missing. Permanent errors are reported as a wrong root path.
+fn create_root(root: &Path) -> Result<(), AgentError> {
     use io::ErrorKind::{NotADirectory, NotFound, PermissionDenied, ReadOnlyFilesystem};
-    durable::make_directories(root).map_err(|error| match error.kind() {
+    durable::create_directories(root).map_err(|error| match error.kind() {
         NotADirectory | NotFound | PermissionDenied | ReadOnlyFilesystem => {
-            AgentError::WrongRoot { root: root.to_owned(), why: format!("it cannot be made: {error}") }
+            AgentError::WrongRoot { root: root.to_owned(), reason: format!("it cannot be created: {error}") }
         }
-        _ => AgentError::io(format!("making the root {}", root.display()))(error),
+        _ => AgentError::io(format!("creating the root directory {}", root.display()))(error),
     })
 }
 
-/// Who a root belongs to; none: `fleet.json` is missing.
-pub(super) fn owner(layout: &Layout) -> io::Result<Option<Owner>> {
+/// Reads the root's owner. Returns `None` if `fleet.json` is missing.
+pub(super) fn owner(layout: &RootLayout) -> io::Result<Option<RootOwner>> {
     match std::fs::read(layout.fleet_file()) {
         Ok(bytes) => serde_json::from_slice(&bytes)
             .map(Some)
@@ -82,13 +82,13 @@ pub(super) fn owner(layout: &Layout) -> io::Result<Option<Owner>> {
     }
 }
 
-fn checked_owner(layout: &Layout, enrolment: &Enrolment) -> Result<Option<Owner>, AgentError> {
-    let wrong = |why: String| AgentError::WrongRoot { root: layout.root().to_owned(), why };
+fn checked_owner(layout: &RootLayout, credentials: &Credentials) -> Result<Option<RootOwner>, AgentError> {
+    let wrong_root = |reason: String| AgentError::WrongRoot { root: layout.root().to_owned(), reason };
     let found =
         owner(layout).map_err(AgentError::io(format!("reading {}", layout.fleet_file().display())))?;
     let Some(found) = found else {
-        return if holds_something(layout)? {
-            Err(wrong("it holds repositories but no fleet.json that says whose they are".to_owned()))
+        return if has_data(layout)? {
+            Err(wrong_root("it contains repositories but no fleet.json that identifies their owner".to_owned()))
         } else {
             Ok(None)
         };
@@ -97,21 +97,21 @@ fn checked_owner(layout: &Layout, enrolment: &Enrolment) -> Result<Option<Owner>
         return Err(AgentError::NewerRoot {
             root: layout.root().to_owned(),
             found: found.format,
-            known: FORMAT,
+            supported: FORMAT,
         });
     }
-    if found.fleet != enrolment.fleet {
-        return Err(wrong(format!("it belongs to fleet {}, not to {}", found.fleet, enrolment.fleet)));
+    if found.fleet != credentials.fleet {
+        return Err(wrong_root(format!("it belongs to fleet {}, not to {}", found.fleet, credentials.fleet)));
     }
-    if found.fileserver != enrolment.part.name {
-        let (theirs, ours) = (&found.fileserver, &enrolment.part.name);
-        return Err(wrong(format!("it belongs to fileserver {theirs}, not to {ours}")));
+    if found.fileserver != credentials.component.name {
+        let (theirs, ours) = (&found.fileserver, &credentials.component.name);
+        return Err(wrong_root(format!("it belongs to fileserver {theirs}, not to {ours}")));
     }
     Ok(Some(found))
 }
 
-/// Whether an agent has worked here, going by what it would have left.
-fn holds_something(layout: &Layout) -> Result<bool, AgentError> {
+/// Whether the root contains data from an earlier agent.
+fn has_data(layout: &RootLayout) -> Result<bool, AgentError> {
     for directory in [layout.repositories(), layout.quarantine(), layout.journal()] {
         match std::fs::read_dir(&directory) {
             Ok(mut entries) => {
@@ -126,134 +126,135 @@ fn holds_something(layout: &Layout) -> Result<bool, AgentError> {
     Ok(false)
 }
 
-fn lock(layout: &Layout) -> Result<File, AgentError> {
+fn lock(layout: &RootLayout) -> Result<File, AgentError> {
     let path = layout.root_lock();
     let file = open_lock(&path).map_err(AgentError::io(format!("opening {}", path.display())))?;
-    if !lock_alone(&file).map_err(AgentError::io(format!("locking {}", path.display())))? {
+    if !lock_exclusive(&file).map_err(AgentError::io(format!("locking {}", path.display())))? {
         return Err(AgentError::RootInUse { root: layout.root().to_owned() });
     }
     Ok(file)
 }
 
-/// Locks a file that nobody else may have locked, for as long as it is open. `false`: somebody has, and still has
-/// after [`HANDOVER`].
+/// Locks a file exclusively for as long as it is open. Returns `false` if another process still
+/// holds the lock after [`LOCK_TIMEOUT`].
 ///
 /// # Errors
-/// When the file cannot be locked at all.
-pub(crate) fn lock_alone(file: &File) -> io::Result<bool> {
-    let deadline = Instant::now() + HANDOVER;
+/// Fails if the file cannot be locked for any other reason.
+pub(crate) fn lock_exclusive(file: &File) -> io::Result<bool> {
+    let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {
             Ok(()) => return Ok(true),
-            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => std::thread::sleep(LOOK_AGAIN),
+            Err(rustix::io::Errno::WOULDBLOCK) if Instant::now() < deadline => std::thread::sleep(LOCK_RETRY_INTERVAL),
             Err(rustix::io::Errno::WOULDBLOCK) => return Ok(false),
             Err(error) => return Err(error.into()),
         }
     }
 }
 
-/// Opens a file to lock it. Whoever has it open sees the same one: the root's is never removed, and a repository's only by
-/// who has it whole, while nobody else can open it.
+/// Opens or creates a lock file. All holders see the same file: the root's lock is never deleted,
+/// and a repository's lock is deleted only under an exclusive lock, while no other writer can open
+/// it.
 pub(super) fn open_lock(path: &Path) -> io::Result<File> {
     if let Some(directory) = path.parent() {
-        durable::make_directories(directory)?;
+        durable::create_directories(directory)?;
     }
     File::options().create(true).truncate(false).write(true).open(path)
 }
 
-fn set_up(layout: &Layout, enrolment: &Enrolment) -> Result<Owner, AgentError> {
-    let owner = Owner {
-        fleet: enrolment.fleet.clone(),
-        fileserver: enrolment.part.name.clone(),
-        root_id: fresh_id(),
+fn initialize(layout: &RootLayout, credentials: &Credentials) -> Result<RootOwner, AgentError> {
+    let owner = RootOwner {
+        fleet: credentials.fleet.clone(),
+        fileserver: credentials.component.name.clone(),
+        root_id: random_id(),
         format: FORMAT,
     };
     let path = layout.fleet_file();
     serde_json::to_vec_pretty(&owner)
         .map_err(io::Error::from)
-        .and_then(|text| durable::write(&path, &text, Sync::Durable))
+        .and_then(|text| durable::write(&path, &text, Durability::Durable))
         .map_err(AgentError::io(format!("writing {}", path.display())))?;
     Ok(owner)
 }
 
-/// A name unlike any other; no decision depends on it.
-pub(super) fn fresh_id() -> String {
+/// Generates a random unique ID. No decision depends on its value.
+pub(super) fn random_id() -> String {
     format!("{:032x}", rand::random::<u128>())
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::enrolment;
+    use super::super::testing::credentials;
     use super::*;
 
     #[test]
-    fn a_root_keeps_its_id_and_is_refused_to_others() {
+    fn root_keeps_id_and_rejects_other_owners() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path());
-        let first = take(&layout, &enrolment("fleet", "alpha")).unwrap().owner;
-        let again = take(&layout, &enrolment("fleet", "alpha")).unwrap().owner;
-        assert_eq!(first, again);
+        let layout = RootLayout::new(directory.path());
+        let first = acquire(&layout, &credentials("fleet", "alpha")).unwrap().owner;
+        let second = acquire(&layout, &credentials("fleet", "alpha")).unwrap().owner;
+        assert_eq!(first, second);
         for (fleet, name) in [("fleet", "beta"), ("other", "alpha")] {
-            let refused = take(&layout, &enrolment(fleet, name)).unwrap_err();
-            assert!(matches!(refused, AgentError::WrongRoot { .. }), "{refused}");
-            assert!(refused.to_string().contains("belongs to"), "{refused}");
+            let error = acquire(&layout, &credentials(fleet, name)).unwrap_err();
+            assert!(matches!(error, AgentError::WrongRoot { .. }), "{error}");
+            assert!(error.to_string().contains("belongs to"), "{error}");
         }
     }
 
     #[test]
-    fn a_root_that_can_never_be_made_is_a_wrong_one() {
+    fn uncreatable_root_is_wrong_root() {
         let directory = tempfile::tempdir().unwrap();
         let link = directory.path().join("disk");
         std::os::unix::fs::symlink(directory.path().join("not-mounted"), &link).unwrap();
         for root in [link.clone(), link.join("fs-1")] {
-            let refused = take(&Layout::new(&root), &enrolment("fleet", "alpha")).unwrap_err();
-            assert!(matches!(refused, AgentError::WrongRoot { .. }), "{refused}");
-            assert!(refused.to_string().contains("it cannot be made: "), "{refused}");
+            let error = acquire(&RootLayout::new(&root), &credentials("fleet", "alpha")).unwrap_err();
+            assert!(matches!(error, AgentError::WrongRoot { .. }), "{error}");
+            assert!(error.to_string().contains("it cannot be created: "), "{error}");
         }
     }
 
     #[test]
-    fn two_agents_never_share_a_root() {
+    fn rejects_second_agent() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path());
-        let held = take(&layout, &enrolment("fleet", "alpha")).unwrap();
-        let refused = take(&layout, &enrolment("fleet", "alpha")).unwrap_err();
-        assert!(matches!(refused, AgentError::RootInUse { .. }), "{refused}");
+        let layout = RootLayout::new(directory.path());
+        let held = acquire(&layout, &credentials("fleet", "alpha")).unwrap();
+        let error = acquire(&layout, &credentials("fleet", "alpha")).unwrap_err();
+        assert!(matches!(error, AgentError::RootInUse { .. }), "{error}");
         drop(held);
-        take(&layout, &enrolment("fleet", "alpha")).unwrap();
+        acquire(&layout, &credentials("fleet", "alpha")).unwrap();
     }
 
     #[test]
-    fn a_root_that_is_let_go_a_moment_late_is_waited_for() {
+    fn waits_for_lock_release() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path());
-        let held = take(&layout, &enrolment("fleet", "alpha")).unwrap();
+        let layout = RootLayout::new(directory.path());
+        let held = acquire(&layout, &credentials("fleet", "alpha")).unwrap();
         let late = std::thread::spawn(move || {
-            std::thread::sleep(LOOK_AGAIN * 5);
+            std::thread::sleep(LOCK_RETRY_INTERVAL * 5);
             drop(held);
         });
-        take(&layout, &enrolment("fleet", "alpha")).unwrap();
+        acquire(&layout, &credentials("fleet", "alpha")).unwrap();
         late.join().unwrap();
     }
 
     #[test]
-    fn repositories_without_an_owner_are_not_adopted_and_nothing_is_written() {
+    fn rejects_unowned_repositories_without_writing() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path());
+        let layout = RootLayout::new(directory.path());
         std::fs::create_dir_all(layout.repositories().join("00/01/1.git")).unwrap();
-        let refused = take(&layout, &enrolment("fleet", "alpha")).unwrap_err();
-        assert!(matches!(refused, AgentError::WrongRoot { .. }), "{refused}");
+        let error = acquire(&layout, &credentials("fleet", "alpha")).unwrap_err();
+        assert!(matches!(error, AgentError::WrongRoot { .. }), "{error}");
         assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_root_of_a_newer_version_is_refused() {
+    fn rejects_newer_format() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path());
-        let mut owner = take(&layout, &enrolment("fleet", "alpha")).unwrap().owner;
+        let layout = RootLayout::new(directory.path());
+        let mut owner = acquire(&layout, &credentials("fleet", "alpha")).unwrap().owner;
         owner.format = FORMAT + 1;
         std::fs::write(layout.fleet_file(), serde_json::to_vec(&owner).unwrap()).unwrap();
-        let refused = take(&layout, &enrolment("fleet", "alpha")).unwrap_err();
-        assert!(matches!(refused, AgentError::NewerRoot { .. }), "{refused}");
+        let error = acquire(&layout, &credentials("fleet", "alpha")).unwrap_err();
+        assert!(matches!(error, AgentError::NewerRoot { .. }), "{error}");
     }
 }

@@ -1,145 +1,145 @@
-//! What the agent says of itself, from facts that are gathered beside the requests: a sick disk must
-//! not make the answer late, it must be in the answer.
+//! The agent's status report. It is built from background samples, so that a failing disk shows up
+//! in the response instead of delaying it.
 //!
-//! Every two seconds the disk, the load and the root are looked at; every ten the self-test writes,
-//! syncs and runs git in a scratch repository.
+//! Disk space, load and the root are sampled every two seconds. Every ten seconds, a self-test
+//! writes and syncs a file and runs git in a scratch repository.
 
-use super::durable::{self, Sync};
-use super::epochs::Seen;
-use super::git::load;
-use super::layout::Layout;
-use super::root::{self, Owner};
-use super::space::Sums;
-use super::store::Store;
-use crate::model::wire::Status;
+use super::durable::{self, Durability};
+use super::fencing::RecordedEpochs;
+use super::git::load_average;
+use super::layout::RootLayout;
+use super::root::{self, RootOwner};
+use super::space::SpaceTotals;
+use super::store::ReplicaStore;
+use crate::model::wire::AgentStatus;
 use std::ffi::OsString;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-const LOOK_EVERY: Duration = Duration::from_secs(2);
-const TEST_EVERY: Duration = Duration::from_secs(10);
-/// A disk that takes longer than this for one small look does not answer.
-const PATIENCE: Duration = Duration::from_secs(5);
-/// A self-test that takes longer than this has failed.
-const TEST_PATIENCE: Duration = Duration::from_secs(20);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
+const SELF_TEST_INTERVAL: Duration = Duration::from_secs(10);
+/// A disk that takes longer than this for one sample is reported as unresponsive.
+const SAMPLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout of the self-test.
+const SELF_TEST_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Gathers facts.
+/// Samples the fileserver's health in the background.
 #[derive(Debug)]
-pub(super) struct Monitor {
+pub(super) struct StatusMonitor {
     pub(super) start_id: String,
-    owner: Owner,
-    facts: Mutex<Facts>,
+    owner: RootOwner,
+    latest: Mutex<HealthSample>,
 }
 
 #[derive(Debug, Clone, Default)]
-struct Facts {
-    sums: Option<Sums>,
+struct HealthSample {
+    totals: Option<SpaceTotals>,
     load: i64,
-    root: Option<String>,
-    test: Option<String>,
+    root_error: Option<String>,
+    self_test_error: Option<String>,
 }
 
-impl Monitor {
-    pub(super) fn new(owner: Owner) -> Arc<Self> {
-        Arc::new(Self { start_id: root::fresh_id(), owner, facts: Mutex::default() })
+impl StatusMonitor {
+    pub(super) fn new(owner: RootOwner) -> Arc<Self> {
+        Arc::new(Self { start_id: root::random_id(), owner, latest: Mutex::default() })
     }
 
-    /// The answer. Touches no disk.
+    /// Builds the status response without disk I/O.
     pub(super) fn status(
         &self,
-        store: &Store,
-        parts_digest: String,
+        store: &ReplicaStore,
+        trusted_keys_digest: String,
         long_reads: i64,
-        highest: Seen,
-    ) -> Status {
-        let facts = self.facts().clone();
-        let sums =
-            facts.sums.unwrap_or(Sums { capacity: 0, used: 0, free: 0, reserved: 0, whole_disk: false });
+        highest: RecordedEpochs,
+    ) -> AgentStatus {
+        let latest = self.latest().clone();
+        let totals =
+            latest.totals.unwrap_or(SpaceTotals { capacity: 0, used: 0, free: 0, reserved: 0, whole_disk: false });
         let (inventory_generation, inventory_complete) = store.inventory.progress();
-        Status {
+        AgentStatus {
             fileserver: store.fileserver.clone(),
             start_id: self.start_id.clone(),
             root_id: self.owner.root_id.clone(),
             root: store.layout.root().display().to_string(),
-            capacity: sums.capacity,
-            whole_disk: sums.whole_disk,
-            disk_used: sums.used,
-            disk_free: sums.free,
-            load: facts.load,
+            capacity: totals.capacity,
+            whole_disk: totals.whole_disk,
+            disk_used: totals.used,
+            disk_free: totals.free,
+            load: latest.load,
             processes: store.git.running(),
             long_reads,
             agent_version: env!("CARGO_PKG_VERSION").to_owned(),
             git_version: store.git.version().to_owned(),
             inventory_generation,
             inventory_complete,
-            parts_digest,
+            components_digest: trusted_keys_digest,
             locks_removed: store.inventory.locks_removed(),
             highest_repair_epoch: highest.repair,
             highest_push_epoch: highest.push,
-            trouble: facts.root.or(facts.test).or_else(|| store.inventory.trouble()),
+            self_test_error: latest.root_error.or(latest.self_test_error).or_else(|| store.inventory.scan_error()),
         }
     }
 
-    /// Looks once: before the first answer, then every two seconds.
-    pub(super) async fn look(&self, store: &Arc<Store>) {
-        let (asked, owner) = (Arc::clone(store), self.owner.clone());
-        let looking = tokio::task::spawn_blocking(move || {
-            let root = root_trouble(&asked.layout, &owner);
-            (root, asked.space.sums(), load())
+    /// Takes one sample. Called before the first response and then every two seconds.
+    pub(super) async fn sample(&self, store: &Arc<ReplicaStore>) {
+        let (task_store, owner) = (Arc::clone(store), self.owner.clone());
+        let task = tokio::task::spawn_blocking(move || {
+            let root = check_root(&task_store.layout, &owner);
+            (root, task_store.space.totals(), load_average())
         });
-        let looked = tokio::time::timeout(PATIENCE, looking).await;
-        let mut facts = self.facts();
-        match looked {
-            Ok(Ok((root, sums, load))) => {
-                facts.load = load;
-                let cannot = |error: &io::Error| format!("cannot ask how much space is free: {error}");
-                facts.root = root.or_else(|| sums.as_ref().err().map(cannot));
-                facts.sums = sums.ok().or(facts.sums);
+        let result = tokio::time::timeout(SAMPLE_TIMEOUT, task).await;
+        let mut latest = self.latest();
+        match result {
+            Ok(Ok((root, totals, load))) => {
+                latest.load = load;
+                let describe = |error: &io::Error| format!("cannot query free disk space: {error}");
+                latest.root_error = root.or_else(|| totals.as_ref().err().map(describe));
+                latest.totals = totals.ok().or(latest.totals);
             }
             Ok(Err(_)) | Err(_) => {
-                facts.root = Some(format!("the root does not answer within {} s", PATIENCE.as_secs()));
+                latest.root_error = Some(format!("the root directory did not respond within {} s", SAMPLE_TIMEOUT.as_secs()));
             }
         }
     }
 
-    /// Looks until it is cancelled.
-    pub(super) async fn watch(self: Arc<Self>, store: Arc<Store>, cancel: CancellationToken) {
-        every(LOOK_EVERY, &cancel, || self.look(&store)).await;
+    /// Samples periodically until cancelled.
+    pub(super) async fn run_sampling(self: Arc<Self>, store: Arc<ReplicaStore>, cancel: CancellationToken) {
+        repeat(SAMPLE_INTERVAL, &cancel, || self.sample(&store)).await;
     }
 
-    /// Tests until it is cancelled.
-    pub(super) async fn test(self: Arc<Self>, store: Arc<Store>, cancel: CancellationToken) {
-        every(TEST_EVERY, &cancel, async || {
-            let trouble = match tokio::time::timeout(TEST_PATIENCE, self_test(&store, &cancel)).await {
+    /// Runs the self-test periodically until cancelled.
+    pub(super) async fn run_self_tests(self: Arc<Self>, store: Arc<ReplicaStore>, cancel: CancellationToken) {
+        repeat(SELF_TEST_INTERVAL, &cancel, async || {
+            let failure = match tokio::time::timeout(SELF_TEST_TIMEOUT, self_test(&store, &cancel)).await {
                 Ok(tested) => tested.err(),
-                Err(_) => Some(format!("the self-test took longer than {} s", TEST_PATIENCE.as_secs())),
+                Err(_) => Some(format!("the self-test timed out after {} s", SELF_TEST_TIMEOUT.as_secs())),
             };
-            if trouble != self.facts().test
-                && let Some(trouble) = &trouble
+            if failure != self.latest().self_test_error
+                && let Some(failure) = &failure
             {
-                tracing::warn!(trouble, "the self-test failed");
+                tracing::warn!(failure, "self-test failed");
             }
-            self.facts().test = trouble;
+            self.latest().self_test_error = failure;
         })
         .await;
     }
 
-    fn facts(&self) -> MutexGuard<'_, Facts> {
-        self.facts.lock().unwrap_or_else(PoisonError::into_inner)
+    fn latest(&self) -> MutexGuard<'_, HealthSample> {
+        self.latest.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-async fn every<F: Future<Output = ()>>(
+async fn repeat<F: Future<Output = ()>>(
     pause: Duration,
     cancel: &CancellationToken,
-    mut act: impl FnMut() -> F,
+    mut action: impl FnMut() -> F,
 ) {
     loop {
         tokio::select! {
             () = cancel.cancelled() => return,
-            () = act() => {}
+            () = action() => {}
         }
         tokio::select! {
             () = cancel.cancelled() => return,
@@ -148,23 +148,24 @@ async fn every<F: Future<Output = ()>>(
     }
 }
 
-fn root_trouble(layout: &Layout, expected: &Owner) -> Option<String> {
+fn check_root(layout: &RootLayout, expected: &RootOwner) -> Option<String> {
     match root::owner(layout) {
         Ok(Some(owner)) if owner == *expected => None,
-        Ok(Some(_)) => Some("the root is another's: its fleet.json changed".to_owned()),
-        Ok(None) => Some("the root is gone: it has no fleet.json".to_owned()),
-        Err(error) => Some(format!("the root cannot be read: {error}")),
+        Ok(Some(_)) => Some("fleet.json changed: this agent's root directory was replaced with another's".to_owned()),
+        Ok(None) => Some("the root directory is gone: fleet.json is missing".to_owned()),
+        Err(error) => Some(format!("cannot read the root directory: {error}")),
     }
 }
 
-/// Writes, syncs, and runs git. A full disk is no trouble here: the sums say it, and reads go on.
-async fn self_test(store: &Arc<Store>, cancel: &CancellationToken) -> Result<(), String> {
+/// Writes and syncs a file, then runs git. A full disk is not a failure: the space totals report
+/// it, and reads still work.
+async fn self_test(store: &Arc<ReplicaStore>, cancel: &CancellationToken) -> Result<(), String> {
     let directory = store.layout.self_test();
-    let (file, began) = (directory.join("written"), crate::clock::now().to_string());
-    let written = tokio::task::spawn_blocking(move || durable::write(&file, began.as_bytes(), Sync::Durable));
+    let (file, timestamp) = (directory.join("written"), crate::clock::now().to_string());
+    let written = tokio::task::spawn_blocking(move || durable::write(&file, timestamp.as_bytes(), Durability::Durable));
     match written.await.map_err(io::Error::other).flatten() {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),
-        Err(error) => return Err(format!("cannot write and sync below the root: {error}")),
+        Err(error) => return Err(format!("cannot write and sync in the root directory: {error}")),
         Ok(()) => {}
     }
     let repository = directory.join("scratch.git");
@@ -183,7 +184,7 @@ async fn run(
     input: &[u8],
     cancel: &CancellationToken,
 ) -> Result<(), String> {
-    match command.run(input, 4096, TEST_PATIENCE, cancel).await {
+    match command.run(input, 4096, SELF_TEST_TIMEOUT, cancel).await {
         Ok(output) if output.code == Some(0) => Ok(()),
         Ok(output) if output.stderr.contains("No space left on device") => Ok(()),
         Ok(output) => Err(format!("git failed in the scratch repository: {}", output.stderr.trim())),
@@ -194,18 +195,18 @@ async fn run(
 
 #[cfg(test)]
 mod tests {
-    use super::super::testing::enrolment;
+    use super::super::testing::credentials;
     use super::*;
 
     #[test]
-    fn a_root_that_is_gone_or_another_s_is_trouble() {
+    fn reports_missing_or_replaced_root() {
         let directory = tempfile::tempdir().unwrap();
-        let layout = Layout::new(directory.path());
-        let owner = root::take(&layout, &enrolment("fleet", "alpha")).unwrap().owner;
-        assert_eq!(root_trouble(&layout, &owner), None);
-        let other = Owner { root_id: "another".into(), ..owner.clone() };
-        assert!(root_trouble(&layout, &other).unwrap().contains("another's"));
+        let layout = RootLayout::new(directory.path());
+        let owner = root::acquire(&layout, &credentials("fleet", "alpha")).unwrap().owner;
+        assert_eq!(check_root(&layout, &owner), None);
+        let other = RootOwner { root_id: "another".into(), ..owner.clone() };
+        assert!(check_root(&layout, &other).unwrap().contains("another's"));
         std::fs::remove_file(layout.fleet_file()).unwrap();
-        assert!(root_trouble(&layout, &owner).unwrap().contains("gone"));
+        assert!(check_root(&layout, &owner).unwrap().contains("gone"));
     }
 }

@@ -1,75 +1,77 @@
-//! What every room of the agent works with: paths, git, keys, space, and who must hear of a change.
+//! Resources shared by the agent's modules: paths, git, keys, disk space and the inventory.
 
-pub use super::bandwidth::Bandwidth;
+pub use super::bandwidth::BandwidthLimiter;
 use super::inventory::Fingerprint;
 pub use super::space::Reservation;
 
-use super::content::pack_verifier::CheckQueue;
+use super::storage::pack_verifier::CheckQueue;
 use super::git::Git;
-use super::holds::Holds;
+use super::pins::PackPins;
 use super::inventory::Inventory;
-use super::layout::Layout;
-use super::space::Space;
+use super::layout::RootLayout;
+use super::space::SpaceTracker;
 use crate::model::checksum::ChecksumKey;
-use crate::model::grant::Enrolment;
+use crate::model::grant::Credentials;
 use crate::model::id::RepositoryId;
-use crate::model::wire::{Progress, Refusal, RefusalCode};
+use crate::model::wire::{OperationProgress, RpcError, RpcErrorCode};
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// An agent's root and what it needs to work on it. Shared by all requests.
+/// An agent's root directory and the resources for working on it. Shared by all requests.
 #[derive(Debug)]
-pub struct Store {
-    /// Paths.
-    pub layout: Layout,
-    /// How git is run.
+pub struct ReplicaStore {
+    /// Paths under the root.
+    pub layout: RootLayout,
+    /// Runs git commands.
     pub git: Git,
     /// The fleet's checksum key.
     pub key: ChecksumKey,
-    /// The fleet.
+    /// The fleet's ID.
     pub fleet: String,
     /// The fileserver's name.
     pub fileserver: String,
-    /// The agent's own key, for receipts.
+    /// The agent's key for signing receipts.
     pub signer: ed25519_dalek::SigningKey,
-    /// For reading from other agents.
+    /// HTTP client for reading from other agents.
     pub http: reqwest::Client,
     pub(super) inventory: Arc<Inventory>,
-    pub(super) space: Arc<Space>,
-    /// Who reads objects now.
-    pub(super) holds: Arc<Holds>,
+    pub(super) space: Arc<SpaceTracker>,
+    /// Pack pins of current readers.
+    pub(super) pins: Arc<PackPins>,
     /// Replicas that served reads and need their pack checksums verified.
     pub(super) pack_checks: CheckQueue,
-    /// What all copies share.
-    pub(super) bandwidth: Arc<Bandwidth>,
-    /// What is made of faults in pushed objects, as git reads it; empty: git's own severities.
+    /// Bandwidth limit shared by all transfers.
+    pub(super) bandwidth: Arc<BandwidthLimiter>,
+    /// Severities of fsck messages for pushed objects, in git's syntax. Empty means git's defaults.
     pub(super) fsck: String,
 }
 
-impl Store {
-    /// A store over a root, as the enrolled fileserver; `capacity` bounds the bytes it may use.
+impl ReplicaStore {
+    /// Creates a store for the fileserver named in the credentials. `capacity` limits the bytes
+    /// that it may use.
     ///
     /// # Errors
-    /// When the enrolment lacks a readable key or the checksum key, or no HTTP client can be made.
+    /// Fails if the secret key is malformed, the checksum key is missing or the HTTP client cannot
+    /// be created.
     pub fn new(
-        layout: Layout,
+        layout: RootLayout,
         git: Git,
-        enrolment: &Enrolment,
+        credentials: &Credentials,
         capacity: Option<i64>,
     ) -> Result<Self, String> {
-        let signer = enrolment.signing_key().ok_or("the enrolment's secret key cannot be read")?;
-        let key = enrolment.checksum_key.clone().ok_or("the enrolment has no checksum key")?;
+        let signer = credentials.signing_key().ok_or("the secret key is malformed")?;
+        let key = credentials.checksum_key.clone().ok_or("the checksum key is missing")?;
         let http = reqwest::Client::builder()
             .connect_timeout(Duration::from_secs(10))
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .build()
-            .map_err(|error| format!("cannot make an HTTP client: {error}"))?;
+            .map_err(|error| format!("cannot create an HTTP client: {error}"))?;
         let inventory = Inventory::new(layout.clone());
-        let space = Arc::new(Space::new(layout.root().to_owned(), capacity, Arc::clone(&inventory)));
-        let (fleet, fileserver) = (enrolment.fleet.clone(), enrolment.part.name.clone());
+        let space = Arc::new(SpaceTracker::new(layout.root().to_owned(), capacity, Arc::clone(&inventory)));
+        let (fleet, fileserver) = (credentials.fleet.clone(), credentials.component.name.clone());
         Ok(Self {
             layout,
             git,
@@ -80,95 +82,98 @@ impl Store {
             http,
             inventory,
             space,
-            holds: Arc::default(),
+            pins: Arc::default(),
             pack_checks: CheckQueue::default(),
-            bandwidth: Arc::new(Bandwidth::new(0)),
+            bandwidth: Arc::new(BandwidthLimiter::new(0)),
             fsck: String::new(),
         })
     }
 
-    /// Sets bytes aside, or says that the disk is full.
+    /// Reserves disk space.
     ///
     /// # Errors
-    /// [`RefusalCode::DiskFull`] with the sums.
-    pub fn reserve(&self, bytes: i64) -> Result<Reservation, Refusal> {
+    /// Returns [`RpcErrorCode::DiskFull`] with the space totals.
+    pub fn reserve(&self, bytes: i64) -> Result<Reservation, RpcError> {
         self.space.reserve(bytes)
     }
 
-    /// The agent itself changed this repository (or removed it): what is on disk now is what is expected.
-    /// Returns the inventory generation that this gave it.
+    /// Records that the agent modified or removed this repository, making its current state the
+    /// expected one. Returns the resulting inventory generation.
     ///
-    /// In a verification nothing is accepted by this: the server does so when it came to an answer, and
-    /// then only what was there before it looked.
-    pub async fn touched(&self, id: RepositoryId) -> i64 {
+    /// During a verification this accepts nothing. The server accepts the fingerprint taken at the
+    /// start once the verification completes.
+    pub async fn record_write(&self, id: RepositoryId) -> i64 {
         let inventory = Arc::clone(&self.inventory);
-        self.noted(id, move || inventory.touched(id)).await
+        self.update_inventory(id, move || inventory.touched(id)).await
     }
 
-    /// What a repository looks like now, to be accepted after it was verified.
+    /// Computes a repository's fingerprint, to be accepted after verification.
     ///
     /// # Errors
-    /// `Failed` when it cannot be looked at.
-    pub async fn fingerprint(&self, id: RepositoryId) -> Result<Fingerprint, Refusal> {
+    /// Returns `Failed` if the repository cannot be inspected.
+    pub async fn fingerprint(&self, id: RepositoryId) -> Result<Fingerprint, RpcError> {
         let inventory = Arc::clone(&self.inventory);
         tokio::task::spawn_blocking(move || inventory.fingerprint(id))
             .await
             .map_err(io::Error::other)
             .flatten()
-            .map_err(|error| Refusal::new(RefusalCode::Failed, format!("cannot look at {id}: {error}")))
+            .map_err(|error| RpcError::new(RpcErrorCode::Failed, format!("cannot inspect repository {id}: {error}")))
     }
 
-    /// Expects from now on what was looked at. Returns the generation whose flag that answers.
+    /// Accepts `fingerprint` as the expected state. Returns the generation up to which the
+    /// `changed` flag is resolved.
     pub async fn accept(&self, id: RepositoryId, fingerprint: Fingerprint) -> i64 {
         let inventory = Arc::clone(&self.inventory);
-        self.noted(id, move || inventory.accept(id, fingerprint)).await
+        self.update_inventory(id, move || inventory.accept(id, fingerprint)).await
     }
 
-    /// A change that cannot be noted is not lost: the sweep finds it and has it verified.
-    async fn noted(&self, id: RepositoryId, note: impl FnOnce() -> io::Result<i64> + Send + 'static) -> i64 {
-        match tokio::task::spawn_blocking(note).await.map_err(io::Error::other).flatten() {
+    /// Runs an inventory update and only logs a failure, because the scan will detect the change
+    /// and trigger a verification.
+    async fn update_inventory(&self, id: RepositoryId, update: impl FnOnce() -> io::Result<i64> + Send + 'static) -> i64 {
+        match tokio::task::spawn_blocking(update).await.map_err(io::Error::other).flatten() {
             Ok(generation) => generation,
             Err(error) => {
-                tracing::warn!(repository.id = id.0, %error, "cannot note what a repository looks like");
+                tracing::warn!(repository.id = id.0, %error, "cannot record repository fingerprint");
                 0
             }
         }
     }
 }
 
-/// A copy to read from: another agent, and the grant to show it.
+/// A source replica on another agent, and the grant for reading it.
 #[derive(Debug, Clone)]
-pub struct Source {
-    /// Its fileserver's name.
+pub struct SourceReplica {
+    /// The source fileserver's name.
     pub name: String,
-    /// Base URL of its agent.
+    /// Base URL of the source agent.
     pub url: String,
-    /// The header to show: the very grant that came with the request.
+    /// Grant header to send, forwarded unchanged from the request.
     pub grant: String,
 }
 
-/// One piece of long work: how it is ended and how it tells what it has done.
+/// Cancellation token and progress callback of a long operation.
 #[derive(Clone)]
-pub struct Work {
-    /// Cancelled when the caller hung up, a newer epoch took over, or the agent stops. Whoever sees it cancelled
-    /// kills its git, clears its staging and returns `Cancelled`.
+pub struct OperationContext {
+    /// Cancelled on client disconnect, a higher epoch or shutdown. The operation must then kill its
+    /// git processes, clean up its staging files and return `Cancelled`.
     pub cancel: CancellationToken,
-    /// Told of progress.
-    pub progress: Arc<dyn Fn(Progress) + Send + Sync>,
+    /// Receives progress updates.
+    pub progress: Arc<dyn Fn(OperationProgress) + Send + Sync>,
 }
 
-impl Work {
-    /// Tells how long a git has computed, in a phase of which no bytes are known: whoever waits for this work ends it when
-    /// the same is told for minutes, and a large repository takes them.
-    pub(super) fn computing(
+impl OperationContext {
+    /// Returns a callback that reports git's CPU time as progress, for phases without a byte count.
+    /// Such a phase can take minutes, and the caller cancels operations whose progress stays
+    /// unchanged for that long.
+    pub(super) fn cpu_progress(
         &self,
         phase: &'static str,
         bytes: i64,
         total: i64,
     ) -> impl Fn(Duration) + Send + Sync + '_ {
-        move |computed| {
-            let phase = format!("{phase}, {:.2} s computed", computed.as_secs_f64());
-            (self.progress)(Progress { phase, bytes, total });
+        move |cpu_time| {
+            let phase = format!("{phase}, {:.2} s CPU time", cpu_time.as_secs_f64());
+            (self.progress)(OperationProgress { phase, bytes, total });
         }
     }
 }

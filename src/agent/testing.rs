@@ -1,35 +1,35 @@
-//! What the agent's own tests share: keys that follow from names, grants, an enrolment.
+//! Helpers for the agent's tests: deterministic keys, grants and credentials.
 
 use crate::model::checksum::ChecksumKey;
-use crate::model::grant::{Action, End, Enrolment, Grant, Part, Role};
+use crate::model::grant::{Action, Endpoint, Credentials, Grant, Component, Role};
 use crate::model::id::RepositoryId;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;
 
-/// The secret key of the part of this id.
-pub(crate) fn key(part: &str) -> SigningKey {
-    SigningKey::from_bytes(blake3::hash(part.as_bytes()).as_bytes())
+/// Derives a component's secret key from its ID.
+pub(crate) fn key(component_id: &str) -> SigningKey {
+    SigningKey::from_bytes(blake3::hash(component_id.as_bytes()).as_bytes())
 }
 
-/// A part whose key is [`key`] of its id.
-pub(crate) fn part(id: &str, role: Role) -> Part {
+/// Builds a component whose key is derived by [`key`].
+pub(crate) fn component(id: &str, role: Role) -> Component {
     let public_key = STANDARD.encode(key(id).verifying_key().as_bytes());
-    Part { id: id.to_owned(), name: id.to_owned(), role, public_key }
+    Component { id: id.to_owned(), name: id.to_owned(), role, public_key }
 }
 
-/// An agent's enrolment, in a fleet with one part of each role, named as the role.
-pub(crate) fn enrolment(fleet: &str, fileserver: &str) -> Enrolment {
-    Enrolment {
+/// Builds agent credentials for a fleet with one component per role, named after the role.
+pub(crate) fn credentials(fleet: &str, fileserver: &str) -> Credentials {
+    Credentials {
         fleet: fleet.to_owned(),
-        part: part(fileserver, Role::Agent),
+        component: component(fileserver, Role::Agent),
         secret_key: STANDARD.encode(key(fileserver).as_bytes()),
-        parts: Role::ALL.iter().map(|role| part(role.as_str(), *role)).collect(),
+        components: Role::ALL.iter().map(|role| component(role.as_str(), *role)).collect(),
         checksum_key: Some(ChecksumKey { id: 1, secret: [7; 32] }),
     }
 }
 
-/// A grant of the part that is named as its role, not over until long after these tests.
+/// Builds a non-expiring grant from the component named after `role`.
 pub(crate) fn grant(
     role: Role,
     action: Action,
@@ -38,18 +38,19 @@ pub(crate) fn grant(
 ) -> Grant {
     Grant {
         fleet: "fleet".to_owned(),
-        part: role.as_str().to_owned(),
+        component: role.as_str().to_owned(),
         action,
         repository,
-        destination: End { name: destination.to_owned(), url: String::new() },
+        destination: Endpoint { name: destination.to_owned(), url: String::new() },
         source: None,
         epoch: None,
         expires_at: i64::MAX,
     }
 }
 
-/// Makes a bare repository with a branch in `packed-refs`, a loose one and a pack, by the machine's git.
-pub(crate) fn make_repository(path: &std::path::Path) {
+/// Uses the system git to create a bare repository with a packed branch, a loose branch and one
+/// pack.
+pub(crate) fn create_repository(path: &std::path::Path) {
     let work = tempfile::tempdir().unwrap();
     let git = |arguments: &[&str]| {
         let output = std::process::Command::new("git")
@@ -68,24 +69,24 @@ pub(crate) fn make_repository(path: &std::path::Path) {
     git(&["commit", "--quiet", "-m", "first"]);
     std::fs::create_dir_all(path.parent().unwrap()).unwrap();
     git(&["clone", "--quiet", "--bare", ".", path.to_str().unwrap()]);
-    let here = format!("--git-dir={}", path.display());
-    git(&[&here, "repack", "--quiet", "-a", "-d"]);
-    git(&[&here, "pack-refs", "--all"]);
-    git(&[&here, "update-ref", "refs/heads/loose", "main"]);
+    let git_dir = format!("--git-dir={}", path.display());
+    git(&[&git_dir, "repack", "--quiet", "-a", "-d"]);
+    git(&[&git_dir, "pack-refs", "--all"]);
+    git(&[&git_dir, "update-ref", "refs/heads/loose", "main"]);
 }
 
-/// The next write of this small file finds the disk full.
+/// Makes the next atomic write of this file fail with a full disk.
 pub(super) fn fill_disk_for(path: &std::path::Path) {
-    let mut beside = path.as_os_str().to_owned();
-    beside.push(".new");
-    std::os::unix::fs::symlink("/dev/full", beside).unwrap();
+    let mut temp_path = path.as_os_str().to_owned();
+    temp_path.push(".new");
+    std::os::unix::fs::symlink("/dev/full", temp_path).unwrap();
 }
 
-/// Whether it comes true within some seconds. A lock that was let go is free a moment later: a child that another test
-/// starts has it too, until it becomes another program.
-pub(super) async fn eventually(mut is: impl AsyncFnMut() -> bool) -> bool {
+/// Polls a condition for a few seconds. A released lock can stay held briefly, because a child
+/// forked by another test shares it until `exec`.
+pub(super) async fn eventually(mut condition: impl AsyncFnMut() -> bool) -> bool {
     for _ in 0..250 {
-        if is().await {
+        if condition().await {
             return true;
         }
         tokio::time::sleep(std::time::Duration::from_millis(20)).await;

@@ -1,7 +1,9 @@
-//! Serves reads: connects `git upload-pack` or `git upload-archive` to an HTTP request and its response.
+//! Serves reads: connects `git upload-pack` or `git upload-archive` to an HTTP request and its
+//! response.
 //!
-//! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore reports the exit
-//! to the router, which compares replicas. The agent flags a replica itself only if no client chose git's input.
+//! Git exits with the same status for a bad request and for a corrupt replica. The agent therefore
+//! reports the exit to the router, which compares replicas. The agent flags a replica itself only
+//! if no client chose git's input.
 
 mod output;
 mod read_test;
@@ -10,12 +12,12 @@ mod request;
 pub(super) use read_test::ReadTests;
 
 use super::git::{GitCommand, GitOutput, RunningGit};
-use super::holds::Hold;
-use super::store::Store;
+use super::pins::PackPin;
+use super::store::ReplicaStore;
 use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
-use crate::model::wire::read::{FailureKind, Filter, Frame, GitFailure, ROUTER_CLOSES_AFTER, ReadService};
-use crate::model::wire::{Refusal, RefusalCode};
+use crate::model::wire::read::{FailureKind, CloneFilter, Frame, GitFailure, ROUTER_CLOSES_AFTER, ReadService};
+use crate::model::wire::{RpcError, RpcErrorCode};
 use crate::shutdown::Shutdown;
 use axum::body::{Body, Bytes};
 use futures::future::FusedFuture as _;
@@ -32,71 +34,72 @@ use tokio::time::Instant;
 
 /// How long a peer or a hook may accept no data.
 const DIRECT_SEND_TIMEOUT: Duration = Duration::from_secs(8);
-/// How long a router may accept no data. Only the router can detect a stalled client: socket buffers hide a slow
-/// client's progress from the agent for minutes. This limit covers a hung router.
+/// How long a router may accept no data. Only the router can detect a stalled client: socket
+/// buffers hide a slow client's progress from the agent for minutes. This limit covers a hung
+/// router.
 const ROUTER_SEND_TIMEOUT: Duration = Duration::from_hours(1);
 /// How long git may take to exit after closing its output.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(8);
 /// How long git may produce no output. Counting the objects of a large repository can be silent.
 const OUTPUT_TIMEOUT: Duration = Duration::from_mins(10);
-const BLOCK: usize = 64 * 1024;
+const BLOCK_SIZE: usize = 64 * 1024;
 /// Bytes of output buffered while the request is still arriving: about 18,000 acknowledgements.
 const MAX_EARLY_OUTPUT: usize = 1024 * 1024;
-/// A read is long after this.
-const LONG: Duration = Duration::from_mins(1);
+/// Duration after which a read is reported as long-running.
+const LONG_READ_THRESHOLD: Duration = Duration::from_mins(1);
 
-/// Reads that run now.
+/// Tracks running reads.
 #[derive(Debug, Default)]
-pub(super) struct Reads {
-    began: Mutex<Vec<(u64, Instant)>>,
+pub(super) struct ActiveReads {
+    started: Mutex<Vec<(u64, Instant)>>,
     pub(super) tests: Arc<ReadTests>,
 }
 
-/// One read that runs.
+/// Registers a running read until dropped.
 #[derive(Debug)]
-pub(super) struct Reading {
-    reads: Arc<Reads>,
-    number: u64,
+pub(super) struct ReadGuard {
+    reads: Arc<ActiveReads>,
+    read_id: u64,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Reads {
-    pub(super) fn begin(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> Reading {
-        let mut began = self.began.lock().unwrap_or_else(PoisonError::into_inner);
-        let number = began.last().map_or(0, |(number, _)| number + 1);
-        began.push((number, Instant::now()));
-        Reading { reads: Arc::clone(self), number, _permit: permit }
+impl ActiveReads {
+    pub(super) fn begin(self: &Arc<Self>, permit: OwnedSemaphorePermit) -> ReadGuard {
+        let mut started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        let read_id = started.last().map_or(0, |(read_id, _)| read_id + 1);
+        started.push((read_id, Instant::now()));
+        ReadGuard { reads: Arc::clone(self), read_id, _permit: permit }
     }
 
-    /// How many have run for over a minute.
-    pub(super) fn long(&self) -> i64 {
-        let began = self.began.lock().unwrap_or_else(PoisonError::into_inner);
-        i64::try_from(began.iter().filter(|(_, at)| at.elapsed() > LONG).count()).unwrap_or(i64::MAX)
+    /// Returns the number of reads that have run for over a minute.
+    pub(super) fn long_running_count(&self) -> i64 {
+        let started = self.started.lock().unwrap_or_else(PoisonError::into_inner);
+        i64::try_from(started.iter().filter(|(_, at)| at.elapsed() > LONG_READ_THRESHOLD).count()).unwrap_or(i64::MAX)
     }
 }
 
-impl Drop for Reading {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
         self.reads
-            .began
+            .started
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
-            .retain(|(number, _)| *number != self.number);
+            .retain(|(read_id, _)| *read_id != self.read_id);
     }
 }
 
-/// What is asked of git.
+/// The kind of read request.
 #[derive(Debug)]
-pub(super) enum Ask {
-    /// The list of references, or the capabilities of protocol 2.
+pub(super) enum GitReadRequest {
+    /// The ref advertisement, or the capabilities in protocol 2.
     Advertisement,
-    /// The answer to a request, which may be packed with gzip.
-    Answer { request: Body, gzip: bool },
+    /// A service request, optionally gzip-compressed.
+    Service { request: Body, gzip: bool },
 }
 
 /// The origin of a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Caller {
+pub(super) enum ReadCaller {
     /// A router that forwards a client's request and expects [`Frame`]s.
     Router,
     /// Another agent that fetches for a repair.
@@ -108,16 +111,16 @@ pub(super) enum Caller {
 /// Parameters of one read.
 #[derive(Debug)]
 pub(super) struct ReadOptions {
-    pub(super) caller: Caller,
+    pub(super) caller: ReadCaller,
     pub(super) service: ReadService,
     pub(super) protocol: Option<&'static str>,
-    pub(super) filters: Vec<Filter>,
+    pub(super) filters: Vec<CloneFilter>,
     pub(super) hidden_refs: HiddenRefs,
     /// Object directory of an uncommitted push, served in addition to the replica's objects.
     pub(super) staged_objects: Option<PathBuf>,
 }
 
-/// A validated `Git-Protocol`: nothing else of the client's wishes reaches git.
+/// Validates the `Git-Protocol` header so that no other client parameter reaches git.
 pub(super) fn protocol(header: Option<&str>) -> Option<&'static str> {
     ["version=0", "version=1", "version=2"].into_iter().find(|known| header == Some(known))
 }
@@ -125,23 +128,24 @@ pub(super) fn protocol(header: Option<&str>) -> Option<&'static str> {
 /// Starts git and returns its output as a response body. Dropping the body stops git.
 ///
 /// # Errors
-/// `NotFound` or `Damaged` if the replica cannot be opened, `Failed` if git cannot start. If git fails before any
-/// output: `BadRequest`, `Damaged` or `Failed`, except for a routed client request, which gets a [`Frame::Exit`].
+/// `NotFound` or `Corrupt` if the replica cannot be opened, `Failed` if git cannot start. If git
+/// fails before any output: `BadRequest`, `Corrupt` or `Failed`, except for a routed client
+/// request, which gets a [`Frame::Exit`].
 pub(super) async fn serve(
-    store: &Arc<Store>,
+    store: &Arc<ReplicaStore>,
     tasks: &Shutdown,
     id: RepositoryId,
     options: ReadOptions,
-    ask: Ask,
-    reading: Reading,
-) -> Result<Body, Refusal> {
-    // A foreign setting in the copy's own configuration is undone before git reads it.
-    let path = super::content::directory(store, id).await?;
-    let (advertisement, for_router) = (matches!(ask, Ask::Advertisement), options.caller == Caller::Router);
-    let hold = store.holds.read(id).await;
+    read_request: GitReadRequest,
+    guard: ReadGuard,
+) -> Result<Body, RpcError> {
+    // This also sanitizes the replica's configuration before git reads it.
+    let path = super::storage::directory(store, id).await?;
+    let (advertisement, for_router) = (matches!(read_request, GitReadRequest::Advertisement), options.caller == ReadCaller::Router);
+    let pin = store.pins.read(id).await;
     let git = command(store, &path, &options, advertisement)
         .spawn()
-        .map_err(|error| Refusal::new(RefusalCode::Failed, error.to_string()))?;
+        .map_err(|error| RpcError::new(RpcErrorCode::Failed, error.to_string()))?;
     let mut head = Vec::new();
     if advertisement && options.protocol != Some("version=2") {
         head.push(Frame::Data(Bytes::from_static(b"001e# service=git-upload-pack\n0000")));
@@ -150,7 +154,7 @@ pub(super) async fn serve(
     let session = ReadSession {
         store: Arc::clone(store),
         tasks: tasks.clone(),
-        read_tests: Arc::clone(&reading.reads.tests),
+        read_tests: Arc::clone(&guard.reads.tests),
         id,
         path,
         options,
@@ -164,20 +168,21 @@ pub(super) async fn serve(
     // A separate task keeps the timeouts running while the body is not polled.
     tasks.spawn_once(async move {
         tokio::select! {
-            _ = session.run(git, ask, (reading, hold)) => {}
+            _ = session.run(git, read_request, (guard, pin)) => {}
             () = sender.closed() => {}
             () = shutdown.cancelled() => {}
         }
     });
-    // A routed request gets its headers at once, so that an expensive request does not look like a hung fileserver.
+    // A routed request gets its headers at once, so that an expensive request does not look like a
+    // hung fileserver.
     if advertisement || !for_router {
         match receiver.recv().await {
-            Some(Frame::Exit(Err(failure))) => return Err(refusal(failure)),
+            Some(Frame::Exit(Err(failure))) => return Err(to_rpc_error(failure)),
             Some(Frame::Exit(Ok(()))) if advertisement => {
-                return Err(Refusal::new(RefusalCode::Failed, "git exited without an advertisement"));
+                return Err(RpcError::new(RpcErrorCode::Failed, "git exited without an advertisement"));
             }
             Some(frame) => head.push(frame),
-            None => return Err(Refusal::new(RefusalCode::Cancelled, "the agent is shutting down")),
+            None => return Err(RpcError::new(RpcErrorCode::Cancelled, "the agent is shutting down")),
         }
     }
     let frames = stream::iter(head).chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
@@ -200,16 +205,16 @@ fn plain_body(frames: impl Stream<Item = Frame> + Send + 'static) -> Body {
     }))
 }
 
-fn refusal(failure: GitFailure) -> Refusal {
+fn to_rpc_error(failure: GitFailure) -> RpcError {
     let code = match failure.kind {
-        FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => RefusalCode::BadRequest,
-        FailureKind::Interrupted => RefusalCode::Failed,
-        FailureKind::Transfer | FailureKind::Other => RefusalCode::Damaged,
+        FailureKind::BadBody | FailureKind::InvalidRequest | FailureKind::Rejected => RpcErrorCode::BadRequest,
+        FailureKind::Interrupted => RpcErrorCode::Failed,
+        FailureKind::Transfer | FailureKind::Other => RpcErrorCode::Corrupt,
     };
-    Refusal::new(code, failure.reason)
+    RpcError::new(code, failure.reason)
 }
 
-fn command(store: &Store, path: &Path, options: &ReadOptions, advertisement: bool) -> GitCommand {
+fn command(store: &ReplicaStore, path: &Path, options: &ReadOptions, advertisement: bool) -> GitCommand {
     let arguments = match options.service {
         ReadService::UploadPack => arguments(advertisement, &options.filters),
         ReadService::UploadArchive => vec!["upload-archive".into(), ".".into()],
@@ -229,15 +234,16 @@ fn command(store: &Store, path: &Path, options: &ReadOptions, advertisement: boo
     command
 }
 
-/// Upload-pack with every setting fixed that a repository's own configuration could turn.
-fn arguments(advertisement: bool, filters: &[Filter]) -> Vec<OsString> {
-    let allowed = |setting: String| ["-c".into(), setting.into()];
+/// Builds the `upload-pack` arguments, overriding every setting that the repository's configuration
+/// could change.
+fn arguments(advertisement: bool, filters: &[CloneFilter]) -> Vec<OsString> {
+    let config_args = |setting: String| ["-c".into(), setting.into()];
     let mut arguments: Vec<OsString> = Vec::new();
-    arguments.extend(allowed("uploadpack.allowAnySHA1InWant=true".to_owned()));
-    arguments.extend(allowed(format!("uploadpack.allowFilter={}", !filters.is_empty())));
-    arguments.extend(allowed("uploadpackfilter.allow=false".to_owned()));
+    arguments.extend(config_args("uploadpack.allowAnySHA1InWant=true".to_owned()));
+    arguments.extend(config_args(format!("uploadpack.allowFilter={}", !filters.is_empty())));
+    arguments.extend(config_args("uploadpackfilter.allow=false".to_owned()));
     for filter in filters {
-        arguments.extend(allowed(format!("uploadpackfilter.{filter}.allow=true")));
+        arguments.extend(config_args(format!("uploadpackfilter.{filter}.allow=true")));
     }
     arguments.extend(["upload-pack".into(), "--strict".into(), "--stateless-rpc".into()]);
     if advertisement {
@@ -249,7 +255,7 @@ fn arguments(advertisement: bool, filters: &[Filter]) -> Vec<OsString> {
 
 /// The state of one running read.
 struct ReadSession {
-    store: Arc<Store>,
+    store: Arc<ReplicaStore>,
     tasks: Shutdown,
     read_tests: Arc<ReadTests>,
     id: RepositoryId,
@@ -257,8 +263,8 @@ struct ReadSession {
     options: ReadOptions,
     advertisement: bool,
     output: OutputScanner,
-    /// Output that contains git's error, sent together with the exit. Clients disconnect as soon as they receive the
-    /// error, which would cancel the read before its failure is diagnosed.
+    /// Output that contains git's error, sent together with the exit. Clients disconnect as soon as
+    /// they receive the error, which would cancel the read before its failure is diagnosed.
     withheld: Vec<u8>,
     sender: mpsc::Sender<Frame>,
     bytes_sent: usize,
@@ -266,10 +272,10 @@ struct ReadSession {
 
 impl ReadSession {
     /// Sends git's output and then its exit. Fails if the caller stops accepting frames.
-    async fn run(mut self, git: RunningGit, ask: Ask, guards: (Reading, Hold)) -> Result<(), GitFailure> {
-        let result = self.execute(git, ask).await;
+    async fn run(mut self, git: RunningGit, read_request: GitReadRequest, guards: (ReadGuard, PackPin)) -> Result<(), GitFailure> {
+        let result = self.execute(git, read_request).await;
         drop(guards);
-        let routed = self.options.caller == Caller::Router;
+        let routed = self.options.caller == ReadCaller::Router;
         if let Err(failure) = &result {
             self.investigate(failure);
             if routed
@@ -287,18 +293,18 @@ impl ReadSession {
         Ok(())
     }
 
-    async fn execute(&mut self, mut git: RunningGit, ask: Ask) -> Result<(), GitFailure> {
+    async fn execute(&mut self, mut git: RunningGit, read_request: GitReadRequest) -> Result<(), GitFailure> {
         let (Some(stdin), Some(mut stdout)) = (git.stdin.take(), git.stdout.take()) else {
             return Err(interrupted("git has no pipes"));
         };
-        let (body, gzip) = match ask {
-            Ask::Answer { request, gzip } => (request, gzip),
-            Ask::Advertisement => (Body::empty(), false),
+        let (body, gzip) = match read_request {
+            GitReadRequest::Service { request, gzip } => (request, gzip),
+            GitReadRequest::Advertisement => (Body::empty(), false),
         };
         let mut feeding = request::feed(body, gzip, stdin).boxed().fuse();
         let (mut recorded, mut block, mut open) = (None, Vec::new(), true);
         while open || !feeding.is_terminated() {
-            block.reserve(BLOCK);
+            block.reserve(BLOCK_SIZE);
             tokio::select! {
                 fed = &mut feeding => {
                     recorded = fed.map_err(|error| GitFailure { kind: FailureKind::BadBody, reason: error.to_string() })?;
@@ -308,10 +314,11 @@ impl ReadSession {
                     open = read.map_err(|error| interrupted(error.to_string()))? > 0;
                 }
             }
-            // Clients send the whole request before reading, but protocols 0 and 1 acknowledge each `have` at once.
+            // Clients send the whole request before reading, but protocols 0 and 1 acknowledge each
+            // `have` at once.
             if block.len() >= MAX_EARLY_OUTPUT || (feeding.is_terminated() && !block.is_empty()) {
                 self.output.scan(&block);
-                if self.output.contains_error() && self.withheld.len() < BLOCK {
+                if self.output.contains_error() && self.withheld.len() < BLOCK_SIZE {
                     self.withheld.append(&mut block);
                 } else {
                     self.send_withheld().await?;
@@ -324,7 +331,7 @@ impl ReadSession {
         if exit.ok() {
             return Ok(());
         }
-        Err(GitFailure { kind: self.classify(&exit, recorded.as_deref()).await, reason: exit.words() })
+        Err(GitFailure { kind: self.classify(&exit, recorded.as_deref()).await, reason: exit.error_message() })
     }
 
     async fn send_withheld(&mut self) -> Result<(), GitFailure> {
@@ -337,14 +344,14 @@ impl ReadSession {
             self.bytes_sent = self.bytes_sent.saturating_add(data.len());
         }
         let timeout = match self.options.caller {
-            Caller::Router => ROUTER_SEND_TIMEOUT,
-            Caller::Peer | Caller::Direct => DIRECT_SEND_TIMEOUT,
+            ReadCaller::Router => ROUTER_SEND_TIMEOUT,
+            ReadCaller::Peer | ReadCaller::Direct => DIRECT_SEND_TIMEOUT,
         };
         self.sender.send_timeout(frame, timeout).await.map_err(|_| interrupted("the caller stopped reading"))
     }
 
     async fn classify(&self, exit: &GitOutput, request: Option<&[u8]>) -> FailureKind {
-        if exit.was_starved() {
+        if exit.ran_out_of_resources() {
             return FailureKind::Interrupted;
         }
         if self.advertisement {
@@ -358,13 +365,15 @@ impl ReadSession {
         self.output.failure_kind(self.options.service)
     }
 
-    /// Flags or tests the replica if the failure is evidence against it without a comparison to other replicas.
+    /// Flags or tests the replica if the failure is evidence against it without a comparison to
+    /// other replicas.
     fn investigate(&self, failure: &GitFailure) {
-        // Staged objects can be deleted at any time, so a failure to read them says nothing about the replica.
+        // Staged objects can be deleted at any time, so a failure to read them says nothing about
+        // the replica.
         if self.options.staged_objects.is_some() {
             return;
         }
-        let trusted_input = self.advertisement || self.options.caller == Caller::Peer;
+        let trusted_input = self.advertisement || self.options.caller == ReadCaller::Peer;
         match failure.kind {
             FailureKind::Transfer | FailureKind::Other if trusted_input => {
                 tracing::warn!(
@@ -400,7 +409,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_plain_response_ends_cleanly_only_after_git_completed() {
+    async fn plain_response_ends_cleanly_only_after_git_exits() {
         for (exit, clean) in [(Some(Ok(())), true), (Some(Err(interrupted("killed"))), false), (None, false)]
         {
             let frames = std::iter::once(Frame::Data("PACK".into())).chain(exit.map(Frame::Exit));

@@ -1,17 +1,18 @@
-//! Agents in memory: as many fileservers as a sample has, answering the real protocol on one port.
+//! In-memory fake agents for all fileservers of a synthetic fleet, serving the real protocol on one
+//! port.
 //!
-//! Every copy of a sample has the same references, so they remember no repository: each answers for whatever it is asked
-//! about, after the time that its network and disk would take. They believe every grant. One that is dark does not
-//! answer at all, as a machine without power.
+//! All replicas of a synthetic fleet have the same refs, so the agents store no repositories. They
+//! respond for any repository after a simulated network and disk delay, and accept every grant. An
+//! unreachable agent never responds, like a machine without power.
 
-use crate::database::{Database, fileservers, sample};
-use crate::model::chance::Chance;
+use crate::database::{Database, fileservers, synthetic_fleet};
+use crate::model::rng::Rng;
 use crate::model::checksum::Checksum;
 use crate::model::fleet::Fileserver;
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::{
-    ChecksumAnswer, CopyAnswer, InventoryPage, Line, PartsList, Progress, QuarantineAnswer, QuarantinePage,
-    Refusal, RefusalCode, RepackAnswer, Status, VerifyAnswer,
+    ChecksumResponse, CopyResponse, InventoryPage, StreamMessage, TrustedComponents, OperationProgress, QuarantineResponse, QuarantinePage,
+    RpcError, RpcErrorCode, RepackResponse, AgentStatus, VerifyResponse,
 };
 use crate::shutdown::Shutdown;
 use axum::Json;
@@ -28,68 +29,69 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 use tokio_util::sync::CancellationToken;
 
-/// Long work tells this often that it goes on.
-const TELLS: Duration = Duration::from_secs(1);
+/// Interval between progress messages of a long operation.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How they answer; at once and without fail unless told otherwise.
+/// Simulated agent behaviour. The default responds immediately and never fails.
 #[derive(Debug, Clone, Copy, Default)]
-pub struct Manner {
-    /// Before each answer.
+pub struct AgentBehaviour {
+    /// Delay before each response.
     pub latency: Duration,
-    /// Bytes a second of each copy; 0: no time for bytes.
+    /// Bytes per second of each transfer. 0 means unlimited.
     pub bandwidth: i64,
-    /// So many of a million copies fail.
-    pub failures: u64,
+    /// Failures per million operations.
+    pub failures_per_million: u64,
 }
 
-/// All of them.
+/// The fake agents of a fleet.
 #[derive(Debug)]
-pub struct Crowd {
-    manner: Manner,
-    chance: Chance,
+pub struct SimulatedAgents {
+    behaviour: AgentBehaviour,
+    rng: Rng,
     fileservers: BTreeMap<String, Fileserver>,
-    dark: RwLock<BTreeSet<FileserverId>>,
-    /// The digest of the parts that each was told to believe: one that does not say it is told again and again.
-    parts: RwLock<BTreeMap<String, String>>,
+    unreachable: RwLock<BTreeSet<FileserverId>>,
+    /// Digest of each agent's trusted keys. The controller resends the keys until the agent reports
+    /// this digest.
+    key_digests: RwLock<BTreeMap<String, String>>,
 }
 
-/// Has an agent in memory for each fileserver of a sample, until the shutdown.
+/// Serves a fake agent for each fileserver of a synthetic fleet until shutdown.
 ///
 /// # Errors
-/// When the engine fails, or no port is free.
-pub async fn gather(db: &Database, manner: Manner, shutdown: &Shutdown) -> anyhow::Result<Arc<Crowd>> {
-    let crowd = Crowd::new(fileservers::all(db).await?, manner);
+/// Fails on a database error or if no port is available.
+pub async fn spawn(db: &Database, behaviour: AgentBehaviour, shutdown: &Shutdown) -> anyhow::Result<Arc<SimulatedAgents>> {
+    let agents = SimulatedAgents::new(fileservers::all(db).await?, behaviour);
     let listener = TcpListener::bind("127.0.0.1:0").await?;
-    sample::call_at(db, &format!("http://{}", listener.local_addr()?)).await?;
-    shutdown.spawn_once(Arc::clone(&crowd).serve(listener, shutdown.token()));
-    Ok(crowd)
+    synthetic_fleet::set_agent_urls(db, &format!("http://{}", listener.local_addr()?)).await?;
+    shutdown.spawn_once(Arc::clone(&agents).serve(listener, shutdown.token()));
+    Ok(agents)
 }
 
-type Here = State<Arc<Crowd>>;
-type Copy = Path<(String, RepositoryId)>;
+type AgentsState = State<Arc<SimulatedAgents>>;
+type ReplicaPath = Path<(String, RepositoryId)>;
 
-impl Crowd {
-    /// These fileservers, all answering.
+impl SimulatedAgents {
+    /// Creates reachable agents for `fileservers`.
     #[must_use]
-    pub fn new(fileservers: Vec<Fileserver>, manner: Manner) -> Arc<Self> {
-        let fileservers = fileservers.into_iter().map(|one| (one.name.clone(), one)).collect();
-        let (dark, parts) = (RwLock::default(), RwLock::default());
-        Arc::new(Self { manner, chance: Chance::new(1), fileservers, dark, parts })
+    pub fn new(fileservers: Vec<Fileserver>, behaviour: AgentBehaviour) -> Arc<Self> {
+        let fileservers = fileservers.into_iter().map(|server| (server.name.clone(), server)).collect();
+        let (unreachable, key_digests) = (RwLock::default(), RwLock::default());
+        Arc::new(Self { behaviour, rng: Rng::new(1), fileservers, unreachable, key_digests })
     }
 
-    /// Exactly these do not answer from now on.
-    pub fn darken(&self, which: BTreeSet<FileserverId>) {
-        *self.dark.write().unwrap_or_else(PoisonError::into_inner) = which;
+    /// Replaces the set of agents that do not respond.
+    pub fn set_unreachable(&self, ids: BTreeSet<FileserverId>) {
+        *self.unreachable.write().unwrap_or_else(PoisonError::into_inner) = ids;
     }
 
-    fn is_dark(&self, name: &str) -> bool {
-        let dark = self.dark.read().unwrap_or_else(PoisonError::into_inner);
-        self.fileservers.get(name).is_none_or(|one| dark.contains(&one.id))
+    fn is_unreachable(&self, name: &str) -> bool {
+        let unreachable = self.unreachable.read().unwrap_or_else(PoisonError::into_inner);
+        self.fileservers.get(name).is_none_or(|server| unreachable.contains(&server.id))
     }
 
-    /// Answers at `http://HOST:PORT/NAME` for each of them until stopped.
+    /// Serves each agent at `http://HOST:PORT/NAME` until stopped.
     pub async fn serve(self: Arc<Self>, listener: TcpListener, stop: CancellationToken) {
-        let copy = "/{name}/v1/repositories/{id}";
+        let prefix = "/{name}/v1/repositories/{id}";
         let router = axum::Router::new()
             .route("/{name}/v1/status", get(status))
             .route("/{name}/v1/inventory", get(inventory))
@@ -97,36 +99,36 @@ impl Crowd {
                 "/{name}/v1/quarantine",
                 get(async || Json(QuarantinePage { entries: vec![], more: false })),
             )
-            .route("/{name}/v1/parts", put(believe))
-            .route(&format!("{copy}/checksum"), post(checksum))
-            .route(&format!("{copy}/replicate"), post(brought))
-            .route(&format!("{copy}/resync"), post(brought))
-            .route(&format!("{copy}/verify"), post(verified))
-            .route(&format!("{copy}/scrub"), post(verified))
-            .route(&format!("{copy}/repack"), post(repacked))
-            .route(&format!("{copy}/quarantine"), post(set_aside))
-            .route(&format!("{copy}/identity"), put(async || StatusCode::NO_CONTENT))
-            .layer(middleware::from_fn_with_state(Arc::clone(&self), pause))
+            .route("/{name}/v1/parts", put(put_trusted_keys))
+            .route(&format!("{prefix}/checksum"), post(checksum))
+            .route(&format!("{prefix}/replicate"), post(transfer))
+            .route(&format!("{prefix}/resync"), post(transfer))
+            .route(&format!("{prefix}/verify"), post(verify))
+            .route(&format!("{prefix}/scrub"), post(verify))
+            .route(&format!("{prefix}/repack"), post(repack))
+            .route(&format!("{prefix}/quarantine"), post(quarantine))
+            .route(&format!("{prefix}/identity"), put(async || StatusCode::NO_CONTENT))
+            .layer(middleware::from_fn_with_state(Arc::clone(&self), simulate_latency))
             .with_state(self);
         let served = axum::serve(listener, router).with_graceful_shutdown(stop.cancelled_owned());
         if let Err(error) = served.await {
-            tracing::error!(error = &error as &dyn std::error::Error, "agents in memory ended");
+            tracing::error!(error = &error as &dyn std::error::Error, "fake agent server failed");
         }
     }
 
-    /// One line a second for as long as so many bytes take, then how it ended.
-    fn long<T: Serialize>(&self, bytes: i64, done: T) -> Response {
-        let failed = self.chance.next() % 1_000_000 < self.manner.failures;
-        let refusal = || Refusal::new(RefusalCode::Failed, "failed on purpose, in memory");
-        let last = if failed { Line::Error(refusal()) } else { Line::Done(done) };
-        let millis = if self.manner.bandwidth > 0 { bytes * 1_000 / self.manner.bandwidth } else { 0 };
+    /// Streams one progress line per second for the simulated transfer time, then the result.
+    fn long_operation<T: Serialize>(&self, bytes: i64, done: T) -> Response {
+        let failed = self.rng.next() % 1_000_000 < self.behaviour.failures_per_million;
+        let failure = || RpcError::new(RpcErrorCode::Failed, "simulated failure");
+        let last = if failed { StreamMessage::Error(failure()) } else { StreamMessage::Done(done) };
+        let millis = if self.behaviour.bandwidth > 0 { bytes * 1_000 / self.behaviour.bandwidth } else { 0 };
         let (left, last) = (Duration::from_millis(millis.unsigned_abs()), line(&last));
         let progress =
-            line(&Line::<()>::Progress(Progress { phase: "copying".into(), bytes: 0, total: bytes }));
+            line(&StreamMessage::<()>::Progress(OperationProgress { phase: "copying".into(), bytes: 0, total: bytes }));
         let lines = futures::stream::unfold(Some((left, last, progress)), async |at| {
             let (left, last, progress) = at?;
-            tokio::time::sleep(left.min(TELLS)).await;
-            match left.checked_sub(TELLS).filter(|left| !left.is_zero()) {
+            tokio::time::sleep(left.min(PROGRESS_INTERVAL)).await;
+            match left.checked_sub(PROGRESS_INTERVAL).filter(|left| !left.is_zero()) {
                 None => Some((Ok::<_, std::convert::Infallible>(last), None)),
                 Some(left) => Some((Ok(progress.clone()), Some((left, last, progress)))),
             }
@@ -135,96 +137,96 @@ impl Crowd {
     }
 }
 
-fn line<T: Serialize>(line: &Line<T>) -> String {
+fn line<T: Serialize>(line: &StreamMessage<T>) -> String {
     serde_json::to_string(line).unwrap_or_default() + "\n"
 }
 
-/// The network's part of each call; for one that is dark, for ever.
-async fn pause(State(crowd): Here, request: Request, next: Next) -> Response {
+/// Middleware that adds network latency. Hangs forever for an unreachable agent.
+async fn simulate_latency(State(agents): AgentsState, request: Request, next: Next) -> Response {
     let name = request.uri().path().split('/').nth(1).unwrap_or_default();
-    if crowd.is_dark(name) {
+    if agents.is_unreachable(name) {
         std::future::pending::<()>().await;
     }
-    tokio::time::sleep(crowd.manner.latency).await;
+    tokio::time::sleep(agents.behaviour.latency).await;
     next.run(request).await
 }
 
-async fn status(State(crowd): Here, Path(name): Path<String>) -> Response {
-    let Some(one) = crowd.fileservers.get(&name) else { return StatusCode::NOT_FOUND.into_response() };
+async fn status(State(agents): AgentsState, Path(name): Path<String>) -> Response {
+    let Some(server) = agents.fileservers.get(&name) else { return StatusCode::NOT_FOUND.into_response() };
     let text = |text: &Option<String>| text.clone().unwrap_or_default();
-    let parts = crowd.parts.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned();
-    Json(Status {
-        fileserver: one.name.clone(),
-        start_id: text(&one.start_id),
-        root_id: text(&one.root_id),
+    let digest = agents.key_digests.read().unwrap_or_else(PoisonError::into_inner).get(&name).cloned();
+    Json(AgentStatus {
+        fileserver: server.name.clone(),
+        start_id: text(&server.start_id),
+        root_id: text(&server.root_id),
         root: "/memory".to_owned(),
-        capacity: one.capacity,
+        capacity: server.capacity,
         whole_disk: false,
-        disk_used: one.disk_used,
-        disk_free: one.disk_free,
+        disk_used: server.disk_used,
+        disk_free: server.disk_free,
         load: 0,
         processes: 0,
         long_reads: 0,
-        agent_version: text(&one.agent_version),
-        git_version: text(&one.git_version),
+        agent_version: text(&server.agent_version),
+        git_version: text(&server.git_version),
         inventory_generation: 0,
         inventory_complete: true,
-        parts_digest: parts.unwrap_or_else(|| PartsList { parts: Vec::new() }.digest()),
+        components_digest: digest.unwrap_or_else(|| TrustedComponents { components: Vec::new() }.digest()),
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
-        trouble: None,
+        self_test_error: None,
     })
     .into_response()
 }
 
-async fn believe(State(crowd): Here, Path(name): Path<String>, Json(list): Json<PartsList>) -> StatusCode {
-    crowd.parts.write().unwrap_or_else(PoisonError::into_inner).insert(name, list.digest());
+async fn put_trusted_keys(State(agents): AgentsState, Path(name): Path<String>, Json(list): Json<TrustedComponents>) -> StatusCode {
+    agents.key_digests.write().unwrap_or_else(PoisonError::into_inner).insert(name, list.digest());
     StatusCode::NO_CONTENT
 }
 
-/// There is no disk, so nothing is left of a copy that is taken away.
-async fn set_aside(_: Copy) -> Json<QuarantineAnswer> {
-    Json(QuarantineAnswer { path: None, bytes: 0 })
+/// There is no disk, so quarantining leaves nothing behind.
+async fn quarantine(_: ReplicaPath) -> Json<QuarantineResponse> {
+    Json(QuarantineResponse { path: None, bytes: 0 })
 }
 
-async fn inventory(State(crowd): Here, Path(name): Path<String>) -> Json<InventoryPage> {
-    let start_id = crowd.fileservers.get(&name).and_then(|one| one.start_id.clone()).unwrap_or_default();
+async fn inventory(State(agents): AgentsState, Path(name): Path<String>) -> Json<InventoryPage> {
+    let start_id = agents.fileservers.get(&name).and_then(|server| server.start_id.clone()).unwrap_or_default();
     Json(InventoryPage { start_id, generation: 0, entries: Vec::new(), more: false })
 }
 
-const fn the_checksum() -> Checksum {
-    Checksum { key: 1, sum: sample::CHECKSUM }
+const fn fixed_checksum() -> Checksum {
+    Checksum { key: 1, sum: synthetic_fleet::CHECKSUM }
 }
 
-async fn checksum(_: Copy) -> Json<ChecksumAnswer> {
-    Json(ChecksumAnswer { checksum: the_checksum(), references: 1, journal_version: 0 })
+async fn checksum(_: ReplicaPath) -> Json<ChecksumResponse> {
+    Json(ChecksumResponse { checksum: fixed_checksum(), refs: 1, journal_version: 0 })
 }
 
-async fn brought(State(crowd): Here, Path((_, id)): Copy) -> Response {
-    let bytes = sample::bytes(id);
-    crowd.long(
+async fn transfer(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
+    let bytes = synthetic_fleet::bytes(id);
+    agents.long_operation(
         bytes,
-        CopyAnswer {
-            checksum: the_checksum(),
+        CopyResponse {
+            checksum: fixed_checksum(),
             moved: bytes,
             bytes,
-            references_changed: 1,
+            refs_changed: 1,
             rebuilt: false,
             generation: 0,
-            message: "copied in memory".to_owned(),
+            message: "simulated transfer".to_owned(),
         },
     )
 }
 
-async fn verified(State(crowd): Here, Path((_, id)): Copy) -> Response {
-    crowd.long(
+async fn verify(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
+    agents.long_operation(
         0,
-        VerifyAnswer {
-            checksum: Some(the_checksum()),
+        VerifyResponse {
+            checksum: Some(fixed_checksum()),
             problem: None,
             journal_version: 0,
-            bytes: sample::bytes(id),
+            bytes: synthetic_fleet::bytes(id),
             packs: 1,
             loose: 0,
             indexed: true,
@@ -234,8 +236,8 @@ async fn verified(State(crowd): Here, Path((_, id)): Copy) -> Response {
     )
 }
 
-async fn repacked(State(crowd): Here, Path((_, id)): Copy) -> Response {
-    let bytes = sample::bytes(id);
-    let message = "packed in memory".to_owned();
-    crowd.long(0, RepackAnswer { bytes, packs: 1, loose: 0, indexed: true, message })
+async fn repack(State(agents): AgentsState, Path((_, id)): ReplicaPath) -> Response {
+    let bytes = synthetic_fleet::bytes(id);
+    let message = "simulated repack".to_owned();
+    agents.long_operation(0, RepackResponse { bytes, packs: 1, loose: 0, indexed: true, message })
 }

@@ -1,19 +1,20 @@
-//! What an attempt costs that does nothing: dispatched, reminded of, claimed, rechecked, done, recorded.
+//! Measures the overhead of a no-op attempt: dispatch, notification, claim, recheck and recording.
 //!
-//! The dispatch loop and the queue are the real ones, with the limits of repairs lifted; two workers have
-//! a handler that asks a shipped goal about the subject, as workers do, and writes the ending. The backlog is kept full.
+//! Uses the real dispatch loop and queue with repair limits lifted. Two workers recheck each
+//! subject against a built-in goal, as real workers do, and record the result. The backlog is kept
+//! full.
 
-use super::agents::{self, Manner};
-use super::meter::{Each, Meter, ratio};
-use crate::controller::{Pace, Settings};
-use crate::database::sample::{self, Sample};
+use super::agents::{self, AgentBehaviour};
+use super::meter::{ResourceUsage, ResourceMeter, ratio};
+use crate::controller::{HeartbeatConfig, ControllerSettings};
+use crate::database::synthetic_fleet::{self, SyntheticFleet};
 use crate::database::{Database, attempts};
-use crate::goal::session::{Rechecks, Source};
-use crate::goal::shipped;
-use crate::goal::value::Value;
-use crate::model::attempt::{AttemptEvent, Ending, Step};
-use crate::model::chance::Chance;
-use crate::queue::{self, Handler, Nudge, Redis, RedisSettings, Reminders, Workers};
+use crate::goal::session::{RecheckBatcher, GoalEvaluator};
+use crate::goal::builtin;
+use crate::goal::value::ParamValue;
+use crate::model::attempt::{AttemptEvent, AttemptOutcome, Step};
+use crate::model::rng::Rng;
+use crate::queue::{self, AttemptHandler, ReconcileTrigger, RedisTransport, RedisSettings, AttemptNotifier, WorkerPoolConfig};
 use crate::shutdown::Shutdown;
 use anyhow::Context as _;
 use futures::FutureExt as _;
@@ -23,186 +24,188 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 
-/// Workers that share the work.
+/// Number of workers.
 const WORKERS: usize = 2;
-/// Attempts that each does at once unless told otherwise. With more, no more were done in a second.
+/// Default concurrent attempts per worker. Higher values did not increase throughput.
 pub const CONCURRENCY: u16 = 64;
-/// Attempts that end before measuring begins, and the longest time to wait for them.
-const WARM: i64 = 100;
-const WARMING: Duration = Duration::from_mins(1);
-/// Time between two looks at what was done.
-const LOOK: Duration = Duration::from_millis(10);
-/// What was repaired is made due again when so many have ended: by the clock, a small backlog would run dry in between.
-const REFILL: i64 = 200;
+/// Attempts completed before measuring starts. The constant below limits the wait for them.
+const WARMUP_ATTEMPTS: i64 = 100;
+const WARMUP_TIMEOUT: Duration = Duration::from_mins(1);
+/// Interval between progress checks.
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// Completed attempts after which repaired findings become due again. A timer would let a small
+/// backlog run dry.
+const REFILL_AFTER: i64 = 200;
 
-/// A goal that never runs, since it has no query. Without its file the controller would take it for one that is gone, and
-/// close its findings, which are all that there is to do.
-const GOAL: (&str, &str) = ("bench.sql", "-- goal: bench\n");
+/// A goal without a query, which never runs. Without this file the controller would consider the
+/// goal removed and close the benchmark's findings.
+const PLACEHOLDER_GOAL: (&str, &str) = ("bench.sql", "-- goal: bench\n");
 
-/// The goal that is asked before each attempt.
-const RECHECKED: &str = "replicas-verified";
+/// The goal rechecked before each attempt.
+const RECHECK_GOAL: &str = "replicas-verified";
 
-/// What is measured.
+/// Benchmark parameters.
 #[derive(Debug, Clone)]
-pub struct Ask {
-    /// Findings that are open all the time.
+pub struct AttemptBenchOptions {
+    /// Number of findings kept open.
     pub open: i64,
-    /// For so long.
-    pub length: Duration,
-    /// Attempts that each worker does at once.
+    /// Duration of the measurement.
+    pub duration: Duration,
+    /// Concurrent attempts per worker.
     pub concurrency: u16,
-    /// A Redis that carries reminders; none: they stay in the process.
+    /// Redis URL for notifications. `None` keeps them in-process.
     pub redis: Option<String>,
 }
 
-/// What attempts cost.
+/// Benchmark result.
 #[derive(Debug, Clone, Serialize)]
-pub struct Cost {
+pub struct AttemptCost {
     /// Open findings.
     pub open: i64,
-    /// Attempts that ended.
+    /// Completed attempts.
     pub attempts: i64,
-    /// A second.
+    /// Attempts per second.
     pub per_second: f64,
-    /// Commands that Redis processed for each; none: there is no Redis.
+    /// Redis commands per attempt, or `None` without Redis.
     pub redis_commands: Option<f64>,
-    /// What else each has cost.
-    pub each: Each,
+    /// Other resource usage per attempt.
+    pub per_attempt: ResourceUsage,
 }
 
-/// Fills an empty database and lets attempts be made.
+/// Fills an empty database and runs the benchmark.
 ///
 /// # Errors
-/// When the engine fails, or Redis cannot be used.
-pub async fn measure(db: &Database, ask: &Ask) -> anyhow::Result<Cost> {
-    let fleet = Sample { repositories: ask.open, fileservers: 64, racks: 64, wanted: 1, stale: 0, seed: 1 };
-    fleet.make(db, |_| {}).await?;
-    sample::ready(db, 0, ask.open).await?;
-    sample::count_statements(db).await;
-    let (shutdown, goals, ended) = (Shutdown::new(), tempfile::tempdir()?, Arc::new(AtomicI64::new(0)));
-    std::fs::write(goals.path().join(GOAL.0), GOAL.1)?;
+/// Fails on a database or Redis error.
+pub async fn measure(db: &Database, options: &AttemptBenchOptions) -> anyhow::Result<AttemptCost> {
+    let fleet = SyntheticFleet { repositories: options.open, fileservers: 64, racks: 64, replication_factor: 1, stale_per_million: 0, seed: 1 };
+    fleet.create(db, |_| {}).await?;
+    synthetic_fleet::insert_ready_findings(db, 0, options.open).await?;
+    synthetic_fleet::enable_statement_counts(db).await;
+    let (shutdown, goals, completed) = (Shutdown::new(), tempfile::tempdir()?, Arc::new(AtomicI64::new(0)));
+    std::fs::write(goals.path().join(PLACEHOLDER_GOAL.0), PLACEHOLDER_GOAL.1)?;
     let measured = async {
-        begin(db, ask, goals.path(), &shutdown, &ended).await?;
-        watch(db, ask, &ended).await
+        start_components(db, options, goals.path(), &shutdown, &completed).await?;
+        measure_throughput(db, options, &completed).await
     };
     let measured = measured.await;
     shutdown.finish(Duration::from_secs(20)).await;
     measured
 }
 
-/// Agents, a controller without goals, and workers.
-async fn begin(
+/// Starts the agents, the workers, and a controller without goals.
+async fn start_components(
     db: &Database,
-    ask: &Ask,
+    options: &AttemptBenchOptions,
     goals: &std::path::Path,
     shutdown: &Shutdown,
-    ended: &Arc<AtomicI64>,
+    completed: &Arc<AtomicI64>,
 ) -> anyhow::Result<()> {
-    let chance = Arc::new(Chance::new(1));
-    let (reminders, nudge) = carried(ask.redis.clone(), &chance, shutdown)?;
-    agents::gather(db, Manner::default(), shutdown).await?;
-    let pace = Pace { online: Duration::from_hours(1), ..Pace::default() };
-    let settings = Settings { audit_slice: 0, pace, ..Settings::default() };
-    let repairs = Arc::new(super::lifted()?);
-    let controller = super::controller(db, goals, &repairs, settings, &reminders, &nudge).await?;
+    let rng = Arc::new(Rng::new(1));
+    let (notifier, trigger) = channels(options.redis.clone(), &rng, shutdown)?;
+    agents::spawn(db, AgentBehaviour::default(), shutdown).await?;
+    let heartbeat = HeartbeatConfig { online: Duration::from_hours(1), ..HeartbeatConfig::default() };
+    let settings = ControllerSettings { scan_batch_size: 0, heartbeat, ..ControllerSettings::default() };
+    let repairs = Arc::new(super::unlimited_repairs()?);
+    let controller = super::controller(db, goals, &repairs, settings, &notifier, &trigger).await?;
     shutdown.spawn_once(controller.run(shutdown.token()));
     for number in 0..WORKERS {
-        let workers = Workers {
+        let workers = WorkerPoolConfig {
             name: format!("bench-{number}"),
-            concurrency: ask.concurrency.into(),
+            concurrency: options.concurrency.into(),
             lease_ms: 60_000,
             steps: Step::ALL.to_vec(),
-            sweep: Duration::from_secs(1),
+            poll_interval: Duration::from_secs(1),
         };
-        let (work, db, reminders) = (worker(db.clone(), &nudge, ended)?, db.clone(), reminders.clone());
-        let (chance, stop) = (Arc::clone(&chance), shutdown.token());
-        shutdown.spawn_once(async move { queue::run(workers, db, &reminders, work, chance, stop).await });
+        let (work, db, notifier) = (worker(db.clone(), &trigger, completed)?, db.clone(), notifier.clone());
+        let (rng, stop) = (Arc::clone(&rng), shutdown.token());
+        shutdown.spawn_once(async move { queue::run(workers, db, &notifier, work, rng, stop).await });
     }
     Ok(())
 }
 
-/// Reminders and nudges: within the process, or by Redis.
-fn carried(
+/// Creates the notification and trigger channels, in-process or through Redis.
+fn channels(
     url: Option<String>,
-    chance: &Arc<Chance>,
+    rng: &Arc<Rng>,
     shutdown: &Shutdown,
-) -> anyhow::Result<(Reminders, Nudge)> {
-    let Some(url) = url else { return Ok((Reminders::in_process(), Nudge::new())) };
+) -> anyhow::Result<(AttemptNotifier, ReconcileTrigger)> {
+    let Some(url) = url else { return Ok((AttemptNotifier::in_process(), ReconcileTrigger::new())) };
     let settings = RedisSettings { url, password_file: None, window: 2_000 };
-    let redis = Redis::new(&settings, &format!("bench-{}", std::process::id()), Arc::clone(chance))?;
-    let post = Some(redis.post().clone());
-    let (reminders, nudge) = (Reminders::carried_by(post.clone()), Nudge::carried_by(post));
+    let redis = RedisTransport::new(&settings, &format!("bench-{}", std::process::id()), Arc::clone(rng))?;
+    let outbox = Some(redis.outbox().clone());
+    let (notifier, trigger) = (AttemptNotifier::with_outbox(outbox.clone()), ReconcileTrigger::with_outbox(outbox));
     shutdown.spawn_once(redis.clone().send(shutdown.token()));
-    shutdown.spawn_once(redis.clone().hear_reminders(reminders.clone(), shutdown.token()));
-    shutdown.spawn_once(redis.hear_nudges(nudge.clone(), shutdown.token()));
-    Ok((reminders, nudge))
+    shutdown.spawn_once(redis.clone().receive_notifications(notifier.clone(), shutdown.token()));
+    shutdown.spawn_once(redis.receive_triggers(trigger.clone(), shutdown.token()));
+    Ok((notifier, trigger))
 }
 
-/// Rechecks, does nothing, and records.
-fn worker(db: Database, nudge: &Nudge, ended: &Arc<AtomicI64>) -> anyhow::Result<Handler> {
-    let source = Source::new(db.url())?;
-    let goal = shipped::shipped(source.engine())?.into_iter().find(|goal| goal.name == RECHECKED);
-    let mut goal = goal.with_context(|| format!("no goal {RECHECKED} is shipped"))?;
-    // Every copy is due.
-    goal.params.insert("age".to_owned(), Value::Integer(0));
-    let shared = Arc::new((db, nudge.clone(), Arc::clone(ended), Rechecks::new(source), Arc::new(goal)));
+/// Builds a handler that rechecks the finding and records success without doing any work.
+fn worker(db: Database, trigger: &ReconcileTrigger, completed: &Arc<AtomicI64>) -> anyhow::Result<AttemptHandler> {
+    let source = GoalEvaluator::new(db.url())?;
+    let goal = builtin::builtin_goals(source.engine())?.into_iter().find(|goal| goal.name == RECHECK_GOAL);
+    let mut goal = goal.with_context(|| format!("no built-in goal named {RECHECK_GOAL}"))?;
+    // Make every replica due.
+    goal.params.insert("age".to_owned(), ParamValue::Integer(0));
+    let shared = Arc::new((db, trigger.clone(), Arc::clone(completed), RecheckBatcher::new(source), Arc::new(goal)));
     Ok(Arc::new(move |attempt| {
         let shared = Arc::clone(&shared);
         async move {
-            let (db, nudge, ended, rechecks, goal) = &*shared;
-            if rechecks.holds(goal, &attempt.subject).await != Ok(true) {
+            let (db, trigger, completed, rechecks, goal) = &*shared;
+            if rechecks.is_violated(goal, &attempt.subject).await != Ok(true) {
                 return;
             }
             let message = "nothing to do".to_owned();
-            let ending = Ending { event: AttemptEvent::Succeed, message, bytes: 0, blame: None };
+            let ending = AttemptOutcome { event: AttemptEvent::Succeed, message, bytes: 0, blame: None };
             if matches!(attempts::finish(db, attempt.id, attempt.epoch, &ending, 0).await, Ok(true)) {
-                ended.fetch_add(1, Ordering::Relaxed);
-                nudge.dispatch();
+                completed.fetch_add(1, Ordering::Relaxed);
+                trigger.dispatch();
             }
         }
         .boxed()
     }))
 }
 
-async fn watch(db: &Database, ask: &Ask, ended: &AtomicI64) -> anyhow::Result<Cost> {
-    let done = || ended.load(Ordering::Relaxed);
+async fn measure_throughput(db: &Database, options: &AttemptBenchOptions, completed: &AtomicI64) -> anyhow::Result<AttemptCost> {
+    let done = || completed.load(Ordering::Relaxed);
     let warming = Instant::now();
-    // The first rounds wait for agents to be heard.
-    while done() < WARM && warming.elapsed() < WARMING {
-        tokio::time::sleep(LOOK).await;
-        sample::again(db).await?;
+    // The first rounds wait for agent heartbeats.
+    while done() < WARMUP_ATTEMPTS && warming.elapsed() < WARMUP_TIMEOUT {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        synthetic_fleet::reopen_repaired(db).await?;
     }
-    anyhow::ensure!(done() > 0, "no attempt ended within {WARMING:?}");
-    let (meter, commands) = (Meter::begin(db).await?, redis_commands(ask.redis.as_deref()));
-    let (began, first) = (Instant::now(), done());
+    anyhow::ensure!(done() > 0, "no attempt finished within {WARMUP_TIMEOUT:?}");
+    let (meter, commands) = (ResourceMeter::start(db).await?, redis_commands(options.redis.as_deref()));
+    let (start, first) = (Instant::now(), done());
     let mut refilled = first;
-    sample::again(db).await?;
-    while began.elapsed() < ask.length {
-        tokio::time::sleep(LOOK).await;
-        if done() - refilled >= REFILL.min(ask.open / 2) {
+    synthetic_fleet::reopen_repaired(db).await?;
+    while start.elapsed() < options.duration {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if done() - refilled >= REFILL_AFTER.min(options.open / 2) {
             refilled = done();
-            sample::again(db).await?;
+            synthetic_fleet::reopen_repaired(db).await?;
         }
     }
-    let (took, attempts) = (began.elapsed(), done() - first);
-    let commands = redis_commands(ask.redis.as_deref()).zip(commands);
-    Ok(Cost {
-        open: ask.open,
+    let (elapsed, attempts) = (start.elapsed(), done() - first);
+    let commands = redis_commands(options.redis.as_deref()).zip(commands);
+    Ok(AttemptCost {
+        open: options.open,
         attempts,
-        per_second: ratio(attempts, 1) / took.as_secs_f64(),
+        per_second: ratio(attempts, 1) / elapsed.as_secs_f64(),
         redis_commands: commands.map(|(after, before)| ratio(after - before, attempts)),
-        each: meter.each(db, attempts).await?,
+        per_attempt: meter.per_operation(db, attempts).await?,
     })
 }
 
-/// Commands that Redis has processed, by its own count; none: there is no Redis, or it does not say.
+/// Reads the number of commands that Redis has processed. Returns `None` without Redis or if the
+/// query fails.
 fn redis_commands(url: Option<&str>) -> Option<i64> {
-    let place = url?.strip_prefix("redis://")?;
-    let (password, place) = match place.rsplit_once('@') {
-        Some((who, place)) => (Some(who.trim_start_matches(':')), place),
-        None => (None, place),
+    let address = url?.strip_prefix("redis://")?;
+    let (password, address) = match address.rsplit_once('@') {
+        Some((userinfo, address)) => (Some(userinfo.trim_start_matches(':')), address),
+        None => (None, address),
     };
-    let mut stream = std::net::TcpStream::connect(place.trim_end_matches('/')).ok()?;
+    let mut stream = std::net::TcpStream::connect(address.trim_end_matches('/')).ok()?;
     stream.set_read_timeout(Some(Duration::from_secs(1))).ok()?;
     let login = password.map_or_else(String::new, |password| format!("AUTH {password}\r\n"));
     stream.write_all(format!("{login}INFO stats\r\nQUIT\r\n").as_bytes()).ok()?;

@@ -1,39 +1,39 @@
-//! What a claim costs a worker, with few open findings and with very many, and with very many ended attempts.
+//! Measures claim latency with a small backlog, a large backlog, and a large attempt history.
 //!
-//! Three databases of the same sample, in turns: so whatever else happens on the machine is in all of them, and each has
-//! as many dead rows of the turns before.
+//! Three databases with the same synthetic fleet are measured in alternation, so that all see the
+//! same background noise and the same number of dead rows.
 
 use super::{median, ms};
-use crate::database::sample::{self, Sample};
-use crate::database::scratch::Scratch;
+use crate::database::synthetic_fleet::{self, SyntheticFleet};
+use crate::database::scratch::ScratchDatabase;
 use crate::database::{Database, attempts, findings};
-use crate::model::attempt::{AttemptEvent, Ending, Plan, Step};
+use crate::model::attempt::{AttemptEvent, AttemptOutcome, Plan, Step};
 use crate::model::finding::Finding;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// Open findings that are few.
-const FEW: i64 = 1_000;
-/// Attempts that a worker claims at once.
-const AT_ONCE: i64 = 16;
-/// Attempts of one turn.
-const TURN: usize = 160;
+/// Size of the small backlog.
+const SMALL_BACKLOG: i64 = 1_000;
+/// Attempts per claim.
+const CLAIM_SIZE: i64 = 16;
+/// Attempts per round.
+const ROUND_SIZE: usize = 160;
 
-/// What claims cost with so much beside them.
+/// Claim latency in one scenario.
 #[derive(Debug, Clone, Serialize)]
-pub struct Cost {
+pub struct ClaimCost {
     /// Open findings.
     pub open: i64,
-    /// Ended attempts.
+    /// Attempts in the history.
     pub ended: i64,
-    /// The middle one of all claims of sixteen attempts.
+    /// Median time to claim sixteen attempts.
     pub claim_ms: f64,
-    /// The middle one of all endings of one.
+    /// Median time to finish one attempt.
     pub end_ms: f64,
 }
 
-/// One of the three, and what was measured of it.
-struct Side<'a> {
+/// One scenario and its measurements.
+struct Scenario<'a> {
     db: &'a Database,
     open: i64,
     ended: i64,
@@ -41,58 +41,58 @@ struct Side<'a> {
     ends: Vec<Duration>,
 }
 
-/// Claims in turns of ten: with a thousand open findings, with `open` of them, and with a thousand and `ended` attempts
-/// in the history.
+/// Measures rounds of ten claims in three scenarios: 1,000 open findings, `open` findings, and
+/// 1,000 findings with `ended` attempts in the history.
 ///
 /// # Errors
-/// When the database holds a fleet, or the engine fails.
-pub async fn measure(few: &Scratch, open: i64, ended: i64, times: u16) -> anyhow::Result<Vec<Cost>> {
-    let (open, many, old) = (open.max(FEW), few.like().await?, few.like().await?);
-    let fleet = Sample { repositories: open, fileservers: 300, racks: 30, wanted: 1, stale: 0, seed: 1 };
-    let mut sides = Vec::new();
-    for (scratch, open, ended) in [(few, FEW, 0), (&many, open, 0), (&old, FEW, ended)] {
+/// Fails on a database error or if the database already contains a fleet.
+pub async fn measure(few: &ScratchDatabase, open: i64, ended: i64, times: u16) -> anyhow::Result<Vec<ClaimCost>> {
+    let (open, many, old) = (open.max(SMALL_BACKLOG), few.sibling().await?, few.sibling().await?);
+    let fleet = SyntheticFleet { repositories: open, fileservers: 300, racks: 30, replication_factor: 1, stale_per_million: 0, seed: 1 };
+    let mut scenarios = Vec::new();
+    for (scratch, open, ended) in [(few, SMALL_BACKLOG, 0), (&many, open, 0), (&old, SMALL_BACKLOG, ended)] {
         let db = scratch.database();
-        fleet.make(db, |_| {}).await?;
-        sample::ready(db, 0, open).await?;
-        sample::ended(db, ended, fleet.repositories).await?;
-        sides.push(Side { db, open, ended, claims: Vec::new(), ends: Vec::new() });
+        fleet.create(db, |_| {}).await?;
+        synthetic_fleet::insert_ready_findings(db, 0, open).await?;
+        synthetic_fleet::insert_attempt_history(db, ended, fleet.repositories).await?;
+        scenarios.push(Scenario { db, open, ended, claims: Vec::new(), ends: Vec::new() });
     }
     for _ in 0..times.max(1) {
-        for Side { db, claims, ends, .. } in &mut sides {
-            let ready = findings::heads(db, &findings::ready_lanes(db).await?, 8, 1).await?;
-            let admitted: Vec<_> = ready.into_iter().take(TURN).map(planned).collect();
+        for Scenario { db, claims, ends, .. } in &mut scenarios {
+            let ready = findings::class_heads(db, &findings::ready_classes(db).await?, 8, 1).await?;
+            let admitted: Vec<_> = ready.into_iter().take(ROUND_SIZE).map(with_plan).collect();
             attempts::admit(db, &admitted).await?;
-            turn(db, claims, ends).await?;
-            sample::again(db).await?;
+            run_round(db, claims, ends).await?;
+            synthetic_fleet::reopen_repaired(db).await?;
         }
     }
-    let cost = |Side { open, ended, claims, ends, .. }| Cost {
+    let cost = |Scenario { open, ended, claims, ends, .. }| ClaimCost {
         open,
         ended,
         claim_ms: ms(median(claims)),
         end_ms: ms(median(ends)),
     };
-    Ok(sides.into_iter().map(cost).collect())
+    Ok(scenarios.into_iter().map(cost).collect())
 }
 
-async fn turn(db: &Database, claims: &mut Vec<Duration>, ends: &mut Vec<Duration>) -> anyhow::Result<()> {
-    let done = Ending { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
+async fn run_round(db: &Database, claims: &mut Vec<Duration>, ends: &mut Vec<Duration>) -> anyhow::Result<()> {
+    let done = AttemptOutcome { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
     loop {
-        let began = Instant::now();
-        let claimed = attempts::claim(db, "bench", AT_ONCE, 600_000, &[Step::Verify.as_str()]).await?;
+        let start = Instant::now();
+        let claimed = attempts::claim(db, "bench", CLAIM_SIZE, 600_000, &[Step::Verify.as_str()]).await?;
         if claimed.is_empty() {
             return Ok(());
         }
-        claims.push(began.elapsed());
-        for one in claimed {
-            let began = Instant::now();
-            attempts::finish(db, one.id, one.epoch, &done, 0).await?;
-            ends.push(began.elapsed());
+        claims.push(start.elapsed());
+        for attempt in claimed {
+            let start = Instant::now();
+            attempts::finish(db, attempt.id, attempt.epoch, &done, 0).await?;
+            ends.push(start.elapsed());
         }
     }
 }
 
-fn planned(finding: Finding) -> (Finding, Plan) {
+fn with_plan(finding: Finding) -> (Finding, Plan) {
     let plan = Plan {
         step: Step::Verify,
         repository_id: finding.subject.repository(),

@@ -1,93 +1,95 @@
-//! What a dispatch round costs, with so many open findings of which so many are due.
+//! Measures a dispatch round for given numbers of open and due findings.
 //!
-//! The real round, over fileservers of which all were heard and repairs as shipped, but for their rate. After each round
-//! everything that it started is done and due again, so that each has as much to do as the one before.
+//! Runs the real round with all fileservers reachable and the built-in repairs, without their start
+//! rate limit. After each round its attempts are completed and made due again, so every round has
+//! the same load.
 
-use crate::bench::processor::resident;
+use crate::bench::cpu::resident_bytes;
 use crate::bench::{controller, ms};
-use crate::controller::Settings;
-use crate::database::scratch::{Crowd, Scratch};
-use crate::database::{Database, attempts, sample};
-use crate::model::attempt::{AttemptEvent, Ending};
-use crate::queue::{Nudge, Reminders};
-use crate::repair::{Repairs, library};
+use crate::controller::ControllerSettings;
+use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
+use crate::database::{Database, attempts, synthetic_fleet};
+use crate::model::attempt::{AttemptEvent, AttemptOutcome};
+use crate::queue::{ReconcileTrigger, AttemptNotifier};
+use crate::repair::{RepairSet, library};
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use tokio_util::sync::CancellationToken;
 
-/// Fileservers of the fleet.
+/// Number of fileservers in the fleet.
 const FILESERVERS: i64 = 300;
 
-/// What rounds cost.
+/// Benchmark result.
 #[derive(Debug, Clone, Serialize)]
-pub struct Cost {
+pub struct DispatchCost {
     /// Open findings.
     pub open: i64,
-    /// Those that were due when the first round began.
+    /// Findings due at the start of the first round.
     pub due: i64,
-    /// Rounds.
+    /// Number of rounds.
     pub rounds: usize,
-    /// The first one.
+    /// Duration of the first round.
     pub first_ms: f64,
-    /// The middle one.
+    /// Median round duration.
     pub median_ms: f64,
-    /// One in a hundred took longer.
+    /// 99th percentile of the round duration.
     pub p99_ms: f64,
-    /// Attempts started by all.
+    /// Total attempts started.
     pub started: u64,
-    /// Memory that the process had more after the last than before the first.
+    /// Growth of resident memory over all rounds.
     pub memory_bytes: u64,
 }
 
-/// Fills an empty database and dispatches so many rounds.
+/// Fills an empty database and runs `rounds` dispatch rounds.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn measure(scratch: &Scratch, open: i64, due: i64, rounds: usize) -> anyhow::Result<Cost> {
+/// Fails on a database error.
+pub async fn measure(scratch: &ScratchDatabase, open: i64, due: i64, rounds: usize) -> anyhow::Result<DispatchCost> {
     let (db, due) = (scratch.database(), due.min(open));
-    Crowd { fileservers: FILESERVERS, open, due }.fill(db).await?;
-    sample::settled(db).await?;
+    SyntheticBacklog { fileservers: FILESERVERS, open, due }.fill(db).await?;
+    synthetic_fleet::vacuum_and_checkpoint(db).await?;
     let goals = tempfile::tempdir()?;
-    let (reminders, nudge) = (Reminders::in_process(), Nudge::new());
-    let repairs = Arc::new(quick()?);
-    let controller = controller(db, goals.path(), &repairs, Settings::default(), &reminders, &nudge).await?;
-    let (metrics, before) = (Arc::clone(&controller.metrics), resident());
+    let (notifier, trigger) = (AttemptNotifier::in_process(), ReconcileTrigger::new());
+    let repairs = Arc::new(unthrottled_repairs()?);
+    let controller = controller(db, goals.path(), &repairs, ControllerSettings::default(), &notifier, &trigger).await?;
+    let (metrics, before) = (Arc::clone(&controller.metrics), resident_bytes());
     let mut failed = None;
     let between = async || {
         if let Err(error) = finish_all(db).await {
             failed.get_or_insert(error);
         }
     };
-    // The database's keeper works beside, as in every process.
+    // Run the pool monitor concurrently, as every process does.
     let stop = CancellationToken::new();
     let measuring = async {
-        let took = controller.measure(rounds.max(1), between).await;
+        let durations = controller.measure_dispatch(rounds.max(1), between).await;
         stop.cancel();
-        took
+        durations
     };
-    let ((), took) = tokio::join!(db.keep(stop.clone()), measuring);
-    let mut took = took?;
+    let ((), durations) = tokio::join!(db.run_monitor(stop.clone()), measuring);
+    let mut durations = durations?;
     if let Some(error) = failed {
         return Err(error);
     }
-    let first = took.first().copied().unwrap_or_default();
-    took.sort_unstable();
-    let at = |share: usize| took.get(took.len() * share / 100).copied().unwrap_or_default();
-    Ok(Cost {
+    let first = durations.first().copied().unwrap_or_default();
+    durations.sort_unstable();
+    let percentile = |percent: usize| durations.get(durations.len() * percent / 100).copied().unwrap_or_default();
+    Ok(DispatchCost {
         open,
         due,
-        rounds: took.len(),
+        rounds: durations.len(),
         first_ms: ms(first),
-        median_ms: ms(at(50)),
-        p99_ms: ms(at(99)),
+        median_ms: ms(percentile(50)),
+        p99_ms: ms(percentile(99)),
         started: metrics.admitted.load(Ordering::Relaxed),
-        memory_bytes: resident().saturating_sub(before),
+        memory_bytes: resident_bytes().saturating_sub(before),
     })
 }
 
-/// The shipped repairs; only the rate does not bind, so that each round has as much to start as it may.
-fn quick() -> anyhow::Result<Repairs> {
+/// The built-in repairs without a start rate limit, so that each round starts as many attempts as
+/// allowed.
+fn unthrottled_repairs() -> anyhow::Result<RepairSet> {
     let mut repairs = library::shipped()?;
     for repair in repairs.by_name.values_mut() {
         Arc::make_mut(repair).throttle.starts_per_minute = 1_000_000;
@@ -95,12 +97,12 @@ fn quick() -> anyhow::Result<Repairs> {
     Ok(repairs)
 }
 
-/// Workers that do at once what was started, and agents that say how they are.
+/// Simulates workers that finish all attempts immediately, and agent heartbeats.
 async fn finish_all(db: &Database) -> anyhow::Result<()> {
-    let done = Ending { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
+    let done = AttemptOutcome { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
     for attempt in attempts::claim(db, "w", 1_000, 600_000, &["replicate"]).await? {
         attempts::finish(db, attempt.id, attempt.epoch, &done, 0).await?;
     }
-    sample::again(db).await?;
-    Ok(Crowd::heard(db).await?)
+    synthetic_fleet::reopen_repaired(db).await?;
+    Ok(SyntheticBacklog::record_heartbeats(db).await?)
 }

@@ -1,118 +1,120 @@
-//! What it costs to evaluate each shipped goal over a sample, as controllers do: sessions reset and used again, rows read to the end.
+//! Measures the evaluation of each built-in goal on a synthetic fleet. As in a controller, sessions
+//! are reset and reused, and all rows are read.
 //!
-//! Evaluated at a moment soon after the one that the sample's times count from, so that the figures of an old sample
-//! are those of a new one. Merging rows into findings is measured apart: [`super::merge`].
+//! Goals are evaluated shortly after the fleet's reference time, so results do not depend on its
+//! age. [`super::merge`] measures merging the rows into findings.
 
-use super::processor::Processor;
+use super::cpu::CpuClock;
 use super::{median, ms};
-use crate::database::{Database, sample, suspects};
-use crate::goal::session::Source;
-use crate::goal::{Goal, shipped};
+use crate::database::{Database, synthetic_fleet, candidates};
+use crate::goal::session::GoalEvaluator;
+use crate::goal::{Goal, builtin};
 use crate::model::Millis;
-use crate::model::finding::Exception;
+use crate::model::finding::Violation;
 use anyhow::Context as _;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 
-/// An evaluation comes every two minutes: what became due since the one before is what it finds.
-const LATER: Millis = 120_000;
+/// Offset from the reference time. One evaluation period, so that a goal finds what became due
+/// since its last run.
+const EVALUATION_OFFSET: Millis = 120_000;
 
-/// What one costs.
+/// Cost of one goal.
 #[derive(Debug, Clone, Serialize)]
-pub struct Cost {
-    /// The goal.
+pub struct GoalCost {
+    /// Goal name.
     pub name: String,
-    /// The middle one of all rounds.
+    /// Median duration.
     pub median_ms: f64,
-    /// Rows that it returned.
+    /// Rows returned.
     pub rows: u64,
-    /// Of processors, an evaluation; none: the database is on another machine.
+    /// CPU time per evaluation, or `None` if the database is remote.
     pub cpu_ms: Option<f64>,
 }
 
-/// What all cost.
+/// Cost of all goals.
 #[derive(Debug, Clone, Serialize)]
-pub struct Costs {
-    /// Each goal, the dearest first.
-    pub goals: Vec<Cost>,
-    /// Keeping the table of suspects, which several goals read.
-    pub suspects: Cost,
-    /// One round of all goals and the suspects.
-    pub total: Cost,
+pub struct GoalCosts {
+    /// Per-goal results, slowest first.
+    pub goals: Vec<GoalCost>,
+    /// Cost of refreshing the candidate table, which several goals read.
+    pub candidates: GoalCost,
+    /// Sum of all goals and the candidate refresh.
+    pub total: GoalCost,
 }
 
-/// The goals of these files, or the shipped ones where none is named.
+/// Loads the goals in `files`, or the built-in goals if it is empty.
 ///
 /// # Errors
-/// When a file cannot be read, is no goal, or asks another database.
-pub fn chosen(db: &Database, files: &[PathBuf]) -> anyhow::Result<Vec<Goal>> {
-    let engine = Source::new(db.url())?.engine();
+/// Fails if a file is unreadable, is not a valid goal, or queries an external database.
+pub fn load(db: &Database, files: &[PathBuf]) -> anyhow::Result<Vec<Goal>> {
+    let engine = GoalEvaluator::new(db.url())?.engine();
     if files.is_empty() {
-        return Ok(shipped::shipped(engine)?);
+        return Ok(builtin::builtin_goals(engine)?);
     }
     let read = |path: &PathBuf| {
         let text = std::fs::read_to_string(path).with_context(|| format!("reading {}", path.display()))?;
         let goal = Goal::parse(path, &text, engine)?;
-        anyhow::ensure!(goal.asks_fleet(), "{} asks another database than the fleet's", path.display());
+        anyhow::ensure!(goal.uses_fleet_database(), "{} queries an external database", path.display());
         Ok(goal)
     };
     files.iter().map(read).collect()
 }
 
-/// Evaluates each goal so many times, after one that is not counted: it brings the goal's pages into memory, where those of
-/// a fleet that is evaluated every two minutes are.
+/// Evaluates each goal `rounds` times. An uncounted warm-up run loads its pages into the cache, as
+/// regular evaluation would.
 ///
 /// # Errors
-/// When the database holds no sample, or a goal does not finish.
-pub async fn measure(db: &Database, rounds: u32, chosen: &[Goal]) -> anyhow::Result<Costs> {
-    let now = sample::moment(db).await? + LATER;
-    let source = Source::new(db.url())?.reusing();
-    let processor = Processor::of(db).await?;
-    // The first one fills the table.
-    suspects::refresh(db).await?;
-    let suspects = repeat("suspects", rounds, processor, async || {
-        suspects::refresh(db).await?;
+/// Fails if the database has no synthetic fleet or a goal does not complete.
+pub async fn measure(db: &Database, rounds: u32, selected: &[Goal]) -> anyhow::Result<GoalCosts> {
+    let now = synthetic_fleet::reference_time(db).await? + EVALUATION_OFFSET;
+    let source = GoalEvaluator::new(db.url())?.with_session_reuse();
+    let cpu = CpuClock::for_database(db).await?;
+    // The first refresh fills the table.
+    candidates::refresh(db).await?;
+    let suspects = repeat("suspects", rounds, cpu, async || {
+        candidates::refresh(db).await?;
         Ok(0)
     });
     let suspects = suspects.await?;
     let mut goals = Vec::new();
-    for goal in chosen {
+    for goal in selected {
         evaluate(&source, goal, now).await?;
-        goals.push(repeat(&goal.name, rounds, processor, async || evaluate(&source, goal, now).await).await?);
+        goals.push(repeat(&goal.name, rounds, cpu, async || evaluate(&source, goal, now).await).await?);
     }
-    goals.sort_by(|one, other| other.median_ms.total_cmp(&one.median_ms));
+    goals.sort_by(|a, b| b.median_ms.total_cmp(&a.median_ms));
     let all = || goals.iter().chain([&suspects]);
-    let total = Cost {
+    let total = GoalCost {
         name: "total".to_owned(),
         median_ms: all().map(|cost| cost.median_ms).sum(),
         rows: all().map(|cost| cost.rows).sum(),
         cpu_ms: all().map(|cost| cost.cpu_ms).sum(),
     };
-    Ok(Costs { goals, suspects, total })
+    Ok(GoalCosts { goals, candidates: suspects, total })
 }
 
 async fn repeat(
     name: &str,
     rounds: u32,
-    processor: Processor,
-    mut one: impl AsyncFnMut() -> anyhow::Result<u64>,
-) -> anyhow::Result<Cost> {
-    let before = processor.whole();
+    cpu: CpuClock,
+    mut run_once: impl AsyncFnMut() -> anyhow::Result<u64>,
+) -> anyhow::Result<GoalCost> {
+    let before = cpu.total();
     let (mut times, mut rows) = (Vec::new(), 0);
     for _ in 0..rounds.max(1) {
-        let began = Instant::now();
-        rows = one().await?;
-        times.push(began.elapsed());
+        let start = Instant::now();
+        rows = run_once().await?;
+        times.push(start.elapsed());
     }
-    let spent = processor.whole().zip(before).map(|(after, before)| after.saturating_sub(before));
-    let cpu_ms = spent.map(|spent: Duration| ms(spent / rounds.max(1)));
-    Ok(Cost { name: name.to_owned(), median_ms: ms(median(times)), rows, cpu_ms })
+    let cpu_time = cpu.total().zip(before).map(|(after, before)| after.saturating_sub(before));
+    let cpu_ms = cpu_time.map(|cpu_time: Duration| ms(cpu_time / rounds.max(1)));
+    Ok(GoalCost { name: name.to_owned(), median_ms: ms(median(times)), rows, cpu_ms })
 }
 
-async fn evaluate(source: &Source, goal: &Goal, now: Millis) -> anyhow::Result<u64> {
-    let (sender, mut receiver) = mpsc::channel::<Vec<Exception>>(4);
+async fn evaluate(source: &GoalEvaluator, goal: &Goal, now: Millis) -> anyhow::Result<u64> {
+    let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(4);
     let read = async { while receiver.recv().await.is_some() {} };
     let (evaluated, ()) = tokio::join!(source.evaluate_at(goal, Some(now), sender), read);
     Ok(evaluated?.rows)

@@ -1,29 +1,29 @@
-//! A loss from its beginning to its end: fileservers fall silent, and the real controller and workers make good what
-//! was on them, against agents in memory.
+//! End-to-end benchmark of fileserver loss: the real controller and workers re-replicate the data,
+//! using fake agents.
 //!
-//! The times that matter count from the beginning of the evaluation that first finds the damage: what comes before is
-//! the grace, and the schedule. Everything runs as shipped unless told otherwise.
+//! Times count from the start of the first evaluation that detects the loss, which excludes the
+//! grace period and the schedule. Settings are the defaults unless overridden.
 
-use super::agents::{self, Crowd, Manner};
-use super::apart::Apart;
-use super::meter::{Each, Meter, ratio};
-use super::{enrolment, ms, processor};
-use crate::controller::Settings;
+use super::agents::{self, SimulatedAgents, AgentBehaviour};
+use super::isolated_runtime::IsolatedRuntime;
+use super::meter::{ResourceUsage, ResourceMeter, ratio};
+use super::{credentials, ms, cpu};
+use crate::controller::ControllerSettings;
 use crate::database::evaluations::{self, EvaluationRow};
-use crate::database::{Database, Engine, fileservers, sample};
-use crate::fleet::Agents;
+use crate::database::{Database, Engine, fileservers, synthetic_fleet};
+use crate::fleet::AgentClient;
 use crate::goal::Goal;
-use crate::goal::session::{Rechecks, Source};
-use crate::goal::shipped;
+use crate::goal::session::{RecheckBatcher, GoalEvaluator};
+use crate::goal::builtin;
 use crate::model::Millis;
-use crate::model::chance::Chance;
+use crate::model::rng::Rng;
 use crate::model::finding::Subject;
 use crate::model::id::FileserverId;
-use crate::queue::{Nudge, Reminders};
+use crate::queue::{ReconcileTrigger, AttemptNotifier};
 use crate::repair::library;
 use crate::shutdown::Shutdown;
 use crate::telemetry::metrics::loops::LoopMetrics;
-use crate::worker::{self, Programs, Recheck, Worker};
+use crate::worker::{self, ProgramRunner, Recheck, Worker};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use serde::Serialize;
@@ -31,371 +31,377 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-/// The goal that finds too few copies.
+/// The goal that detects under-replication.
 const GOAL: &str = "replicas-suffice";
-/// Goals that always have work: some 230 attempts a second at 38 million, which is one processor.
-const UPKEEP: [&str; 3] = ["replicas-verified.sql", "replicas-scrubbed.sql", "replicas-packed.sql"];
-/// Time between two looks.
-const LOOK: Duration = Duration::from_millis(250);
-/// Between two lines that say how far it is.
-const TELLING: Duration = Duration::from_secs(30);
-/// For the controller to hear of all agents.
-const HEARING: Duration = Duration::from_mins(2);
-/// For its first look at the goal: beside it all copies are counted, as never again for half a day.
-const SETTLING: Duration = Duration::from_mins(15);
+/// Maintenance goals, which always have work: about 230 attempts per second, or one CPU, at 38
+/// million repositories.
+const MAINTENANCE_GOALS: [&str; 3] = ["replicas-verified.sql", "replicas-scrubbed.sql", "replicas-packed.sql"];
+/// Polling interval.
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+/// Interval between progress messages.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(30);
+/// Time limit for the first heartbeat of all agents.
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_mins(2);
+/// Time limit for the goal's first evaluation. It runs alongside a count of all replicas, which
+/// does not recur for half a day.
+const FIRST_EVALUATION_TIMEOUT: Duration = Duration::from_mins(15);
 
-/// What is lost, and how the rest works.
+/// Parameters of the loss scenario.
 #[derive(Debug, Clone)]
-pub struct Loss {
-    /// So many fileservers fall silent …
+pub struct LossScenario {
+    /// Number of fileservers that fail, unless `racks` is set.
     pub fileservers: usize,
-    /// … or all of so many racks, if any.
+    /// Number of whole racks that fail.
     pub racks: usize,
-    /// They answer again after this; none: never.
-    pub back_after: Option<Duration>,
-    /// Time offline after which copies no longer count.
-    pub grace: Duration,
-    /// When goals are evaluated; none: as shipped.
+    /// Time after which they recover, or `None` for never.
+    pub recover_after: Option<Duration>,
+    /// Time offline after which replicas stop counting.
+    pub grace_period: Duration,
+    /// Goal schedule, or `None` for the default.
     pub schedule: Option<cron::Schedule>,
-    /// Attempts that workers do at once.
+    /// Concurrent attempts of the workers.
     pub concurrency: usize,
-    /// How agents answer.
-    pub manner: Manner,
-    /// Without the repairs' limits.
-    pub lifted: bool,
-    /// Whether copies are verified, scrubbed and packed meanwhile.
-    pub upkeep: bool,
-    /// Longest time to look on.
-    pub within: Duration,
+    /// Behaviour of the fake agents.
+    pub behaviour: AgentBehaviour,
+    /// Whether repair limits are lifted.
+    pub unlimited: bool,
+    /// Whether verification, scrubbing and repacking run concurrently.
+    pub maintenance: bool,
+    /// Time limit for the benchmark.
+    pub timeout: Duration,
 }
 
 /// One evaluation of the goal after the loss.
 #[derive(Debug, Clone, Serialize)]
-pub struct Look {
-    /// Seconds from the first one's beginning.
+pub struct LossEvaluation {
+    /// Seconds since the start of the first evaluation.
     pub after_s: f64,
-    /// How long it took, to its last row.
-    pub took_ms: Millis,
+    /// Duration until the last row.
+    pub duration_ms: Millis,
     /// Rows returned.
     pub findings: i64,
-    /// New ones.
+    /// Findings opened.
     pub opened: i64,
-    /// No longer returned.
+    /// Findings closed.
     pub closed: i64,
-    /// Returned with another reason, priority or evidence.
+    /// Findings whose reason, priority or evidence changed.
     pub changed: i64,
-    /// Why it did not finish; then it changed nothing.
+    /// Error, if the evaluation failed. It then changed nothing.
     pub error: Option<String>,
 }
 
-/// Processors' time of each part, in milliseconds.
+/// CPU time per component, in milliseconds.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Parts {
-    /// The controller, and `SQLite` for all.
+pub struct ComponentCpuTime {
+    /// The controller, including all `SQLite` work.
     pub controller: f64,
     /// The worker.
     pub worker: f64,
-    /// PostgreSQL, where it is on this machine.
+    /// PostgreSQL, if it runs locally.
     pub database: Option<f64>,
-    /// Agents in memory: no fleet has them.
+    /// The fake agents, which a real fleet does not have.
     pub agents: f64,
 }
 
-/// How it went. Seconds count from the beginning of the first evaluation that found damage.
+/// Benchmark result. Times count from the start of the first evaluation that detected the loss.
 #[derive(Debug, Clone, Default, Serialize)]
-pub struct Story {
-    /// From the silence to that evaluation: grace and schedule.
+pub struct LossReport {
+    /// Time from the failure to that evaluation, due to the grace period and schedule.
     pub waited_s: Option<f64>,
-    /// Until the first repair was started.
+    /// Time until the first repair started.
     pub first_repair_s: Option<f64>,
-    /// Until all findings stood in the backlog.
+    /// Time until all findings were in the backlog.
     pub backlog_s: Option<f64>,
-    /// Until nothing was missing any more: every repair was done, or what was lost had returned.
+    /// Time until all repairs were done or the lost fileservers had returned.
     pub done_s: Option<f64>,
-    /// Repairs done.
+    /// Completed repairs.
     pub attempts: i64,
-    /// Attempts that did their work, of each goal: what else went on.
-    pub of_goals: BTreeMap<String, i64>,
-    /// Attempts of all goals that ended otherwise: stale, failed or given up.
-    pub in_vain: i64,
-    /// Repairs a second, from the first one's start.
+    /// Successful attempts per goal, which shows the concurrent work.
+    pub attempts_by_goal: BTreeMap<String, i64>,
+    /// Stale, failed or abandoned attempts of all goals.
+    pub unsuccessful: i64,
+    /// Repairs per second since the first one started.
     pub attempts_per_s: f64,
-    /// What each has cost, everything included. None: no repair was done.
-    pub each: Option<Each>,
-    /// What all of it has cost.
-    pub whole: Each,
-    /// Whose processors' time that was.
-    pub parts: Parts,
-    /// The most that controller, worker and agents together had in memory.
+    /// Total resource usage per repair, or `None` if there were no repairs.
+    pub per_attempt: Option<ResourceUsage>,
+    /// Total resource usage.
+    pub total: ResourceUsage,
+    /// CPU time by component.
+    pub cpu_by_process: ComponentCpuTime,
+    /// Peak combined memory of the controller, worker and agents.
     pub memory_bytes: u64,
-    /// Brakes that held.
-    pub brakes: BTreeSet<String>,
+    /// Circuit breakers that tripped.
+    pub breakers: BTreeSet<String>,
     /// The goal's evaluations.
-    pub evaluations: Vec<Look>,
+    pub evaluations: Vec<LossEvaluation>,
 }
 
-/// Who does not run among the controller's threads.
-struct Others {
-    agents: Apart,
-    worker: Apart,
+/// Runtimes of the components that do not share the controller's threads.
+struct Runtimes {
+    agents: IsolatedRuntime,
+    worker: IsolatedRuntime,
 }
 
-/// Runs it over a sample, which is first made what it was: it may have lost others before.
+/// Restores the synthetic fleet, which earlier runs may have changed, and runs the scenario.
 ///
 /// # Errors
-/// When the database holds no sample, or fails.
-pub async fn run(db: &Database, loss: &Loss, say: impl Fn(&str)) -> anyhow::Result<Story> {
-    sample::restore(db).await?;
+/// Fails on a database error or if the database has no synthetic fleet.
+pub async fn run(db: &Database, scenario: &LossScenario, log: impl Fn(&str)) -> anyhow::Result<LossReport> {
+    synthetic_fleet::restore(db).await?;
     let shutdown = Shutdown::new();
     let goals = tempfile::tempdir()?;
-    shipped::write_shipped(goals.path())?;
-    for name in UPKEEP.iter().filter(|_| !loss.upkeep) {
+    builtin::write_builtin(goals.path())?;
+    for name in MAINTENANCE_GOALS.iter().filter(|_| !scenario.maintenance) {
         std::fs::remove_file(goals.path().join(name))?;
     }
-    let others = Others { agents: Apart::new("bench-agents")?, worker: Apart::new("bench-worker")? };
-    let told = async {
-        let (own, manner, tasks) = (apart(db).await?, loss.manner, shutdown.clone());
-        let crowd = others.agents.run(async move { agents::gather(&own, manner, &tasks).await }).await?;
-        join(db, loss, goals.path(), &shutdown, &others.worker).await?;
-        heard(db).await?;
-        say("every agent was heard");
-        settled(db).await?;
-        say("the fleet was looked at as it is");
-        watch(db, loss, &crowd, &others, say).await
+    let runtimes = Runtimes { agents: IsolatedRuntime::new("bench-agents")?, worker: IsolatedRuntime::new("bench-worker")? };
+    let result = async {
+        let (agents_db, behaviour, tasks) = (separate_pool(db).await?, scenario.behaviour, shutdown.clone());
+        let fake_agents = runtimes.agents.run(async move { agents::spawn(&agents_db, behaviour, &tasks).await }).await?;
+        start_components(db, scenario, goals.path(), &shutdown, &runtimes.worker).await?;
+        wait_for_heartbeats(db).await?;
+        log("all agents responded");
+        wait_for_first_evaluation(db).await?;
+        log("initial evaluation finished");
+        simulate_loss(db, scenario, &fake_agents, &runtimes, log).await
     };
-    let told = told.await;
+    let result = result.await;
     shutdown.finish(Duration::from_secs(30)).await;
-    told
+    result
 }
 
-/// A server's connections belong to the threads that opened them; a file has none.
-async fn apart(db: &Database) -> crate::database::Result<Database> {
+/// Opens a separate pool on PostgreSQL, because connections belong to the runtime that opened them.
+/// SQLite shares the handle.
+async fn separate_pool(db: &Database) -> crate::database::Result<Database> {
     match db.engine() {
         Engine::Sqlite => Ok(db.clone()),
         Engine::Postgres => Database::open(db.url()).await,
     }
 }
 
-/// The controller, and a worker on threads of its own.
-async fn join(
+/// Starts the controller, and a worker on its own runtime.
+async fn start_components(
     db: &Database,
-    loss: &Loss,
+    scenario: &LossScenario,
     goals: &std::path::Path,
     shutdown: &Shutdown,
-    threads: &Apart,
+    threads: &IsolatedRuntime,
 ) -> anyhow::Result<()> {
-    let (reminders, nudge) = (Reminders::in_process(), Nudge::new());
-    let repairs = Arc::new(if loss.lifted { super::lifted()? } else { library::shipped()? });
-    // More would only stand in the queue, where each round of dispatch reads them.
-    let busy = u32::try_from(2 * loss.concurrency).unwrap_or(u32::MAX).max(1);
-    let settings = Settings {
-        schedule: loss.schedule.clone().or(Settings::default().schedule),
-        grace: loss.grace,
-        in_flight: if loss.lifted { busy } else { Settings::default().in_flight },
-        ..Settings::default()
+    let (notifier, trigger) = (AttemptNotifier::in_process(), ReconcileTrigger::new());
+    let repairs = Arc::new(if scenario.unlimited { super::unlimited_repairs()? } else { library::shipped()? });
+    // More attempts would only wait in the queue, where every dispatch round reads them.
+    let max_in_flight = u32::try_from(2 * scenario.concurrency).unwrap_or(u32::MAX).max(1);
+    let settings = ControllerSettings {
+        schedule: scenario.schedule.clone().or(ControllerSettings::default().schedule),
+        grace_period: scenario.grace_period,
+        max_in_flight: if scenario.unlimited { max_in_flight } else { ControllerSettings::default().max_in_flight },
+        ..ControllerSettings::default()
     };
-    let controller = super::controller(db, goals, &repairs, settings, &reminders, &nudge).await?;
+    let controller = super::controller(db, goals, &repairs, settings, &notifier, &trigger).await?;
     let worker = Worker {
         name: "bench".into(),
-        settings: worker::Settings { concurrency: loss.concurrency, ..worker::Settings::default() },
-        database: apart(db).await?,
-        agents: Agents::new(&enrolment())?,
+        settings: worker::WorkerSettings { concurrency: scenario.concurrency, ..worker::WorkerSettings::default() },
+        database: separate_pool(db).await?,
+        agents: AgentClient::new(&credentials())?,
         repairs: repairs.into(),
-        recheck: Arc::new(Asking::new(Source::new(db.url())?)?),
-        programs: Programs::new(false),
-        reminders,
-        nudge,
+        recheck: Arc::new(BuiltinRecheck::new(GoalEvaluator::new(db.url())?)?),
+        programs: ProgramRunner::new(false),
+        notifications: notifier,
+        trigger,
         metrics: LoopMetrics::default(),
-        chance: Arc::new(Chance::new(2)),
+        rng: Arc::new(Rng::new(2)),
     };
     shutdown.spawn_once(controller.run(shutdown.token()));
-    if loss.concurrency > 0 {
+    if scenario.concurrency > 0 {
         let tasks = shutdown.clone();
-        let begun = async move {
+        let spawn_worker = async move {
             tasks.spawn_once(worker.run(tasks.token()));
             Ok(())
         };
-        threads.run(begun).await?;
+        threads.run(spawn_worker).await?;
     }
     Ok(())
 }
 
-/// Asks shipped goals again.
-struct Asking {
-    rechecks: Rechecks,
+/// Rechecks findings against the built-in goals.
+struct BuiltinRecheck {
+    rechecks: RecheckBatcher,
     goals: BTreeMap<String, Arc<Goal>>,
 }
 
-impl Asking {
-    fn new(source: Source) -> anyhow::Result<Self> {
-        let goals = shipped::shipped(source.engine())?
+impl BuiltinRecheck {
+    fn new(source: GoalEvaluator) -> anyhow::Result<Self> {
+        let goals = builtin::builtin_goals(source.engine())?
             .into_iter()
             .map(|goal| (goal.name.clone(), Arc::new(goal)))
             .collect();
-        Ok(Self { rechecks: Rechecks::new(source), goals })
+        Ok(Self { rechecks: RecheckBatcher::new(source), goals })
     }
 }
 
-impl Recheck for Asking {
-    fn holds<'a>(&'a self, goal: &'a str, subject: &'a Subject) -> BoxFuture<'a, Option<bool>> {
-        async move { self.rechecks.holds(self.goals.get(goal)?, subject).await.ok() }.boxed()
+impl Recheck for BuiltinRecheck {
+    fn is_still_violated<'a>(&'a self, goal: &'a str, subject: &'a Subject) -> BoxFuture<'a, Option<bool>> {
+        async move { self.rechecks.is_violated(self.goals.get(goal)?, subject).await.ok() }.boxed()
     }
 }
 
-async fn heard(db: &Database) -> anyhow::Result<()> {
-    let deadline = Instant::now() + HEARING;
-    while fileservers::all(db).await?.iter().any(|one| one.seen_at.is_none()) {
-        anyhow::ensure!(Instant::now() < deadline, "agents in memory were not heard within {HEARING:?}");
-        tokio::time::sleep(LOOK).await;
+async fn wait_for_heartbeats(db: &Database) -> anyhow::Result<()> {
+    let deadline = Instant::now() + HEARTBEAT_TIMEOUT;
+    while fileservers::all(db).await?.iter().any(|server| server.seen_at.is_none()) {
+        anyhow::ensure!(Instant::now() < deadline, "the fake agents did not respond within {HEARTBEAT_TIMEOUT:?}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// Until the goal was evaluated over the fleet as it is.
-async fn settled(db: &Database) -> anyhow::Result<()> {
-    let deadline = Instant::now() + SETTLING;
+/// Waits for the goal's first successful evaluation.
+async fn wait_for_first_evaluation(db: &Database) -> anyhow::Result<()> {
+    let deadline = Instant::now() + FIRST_EVALUATION_TIMEOUT;
     loop {
         let last = evaluations::history(db, GOAL, i64::MAX, 1).await?.pop();
-        if last.as_ref().is_some_and(|look| look.error.is_none()) {
+        if last.as_ref().is_some_and(|row| row.error.is_none()) {
             return Ok(());
         }
-        let why = last.and_then(|look| look.error).unwrap_or_else(|| "it did not end".to_owned());
-        anyhow::ensure!(Instant::now() < deadline, "{GOAL} was not evaluated within {SETTLING:?}: {why}");
-        tokio::time::sleep(LOOK).await;
+        let reason = last.and_then(|row| row.error).unwrap_or_else(|| "the evaluation did not finish".to_owned());
+        anyhow::ensure!(Instant::now() < deadline, "{GOAL} was not evaluated within {FIRST_EVALUATION_TIMEOUT:?}: {reason}");
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-/// The fileservers that fall silent: the first ones, or those of the first racks.
-async fn lost(db: &Database, loss: &Loss) -> anyhow::Result<BTreeSet<FileserverId>> {
+/// Selects the fileservers that fail: the first ones, or those of the first racks.
+async fn select_failed(db: &Database, scenario: &LossScenario) -> anyhow::Result<BTreeSet<FileserverId>> {
     let all = fileservers::all(db).await?;
-    let racks: BTreeSet<_> = all.iter().map(|one| one.rack_id).collect();
-    let racks: BTreeSet<_> = racks.into_iter().take(loss.racks).collect();
-    if loss.racks > 0 {
-        return Ok(all.iter().filter(|one| racks.contains(&one.rack_id)).map(|one| one.id).collect());
+    let racks: BTreeSet<_> = all.iter().map(|server| server.rack_id).collect();
+    let racks: BTreeSet<_> = racks.into_iter().take(scenario.racks).collect();
+    if scenario.racks > 0 {
+        return Ok(all.iter().filter(|server| racks.contains(&server.rack_id)).map(|server| server.id).collect());
     }
-    let mut ids: Vec<_> = all.iter().map(|one| one.id).collect();
+    let mut ids: Vec<_> = all.iter().map(|server| server.id).collect();
     ids.sort_unstable();
-    Ok(ids.into_iter().take(loss.fileservers).collect())
+    Ok(ids.into_iter().take(scenario.fileservers).collect())
 }
 
-async fn watch(
+async fn simulate_loss(
     db: &Database,
-    loss: &Loss,
-    crowd: &Crowd,
-    others: &Others,
-    say: impl Fn(&str),
-) -> anyhow::Result<Story> {
-    sample::count_statements(db).await;
-    let (meter, before) = (Meter::begin(db).await?, (others.worker.spent(), others.agents.spent()));
-    let (began, silent_at) = (Instant::now(), db.now().await?);
-    let ids = lost(db, loss).await?;
-    say(&format!("{} fileservers fall silent", ids.len()));
-    crowd.darken(ids);
-    let (mut story, mut silent, mut first) = (Story::default(), true, None);
-    let (mut looked, mut told) = (Duration::ZERO, Instant::now());
-    let most = kept(db)?;
-    while began.elapsed() < loss.within && !is_over(&story, loss) {
-        // Looking is to cost a twentieth of what is looked at, at the most.
-        tokio::time::sleep(LOOK.max(looked * 20)).await;
-        let look = Instant::now();
-        if silent && loss.back_after.is_some_and(|after| began.elapsed() >= after) {
-            say("they answer again");
-            crowd.darken(BTreeSet::new());
-            silent = false;
+    scenario: &LossScenario,
+    fake_agents: &SimulatedAgents,
+    runtimes: &Runtimes,
+    log: impl Fn(&str),
+) -> anyhow::Result<LossReport> {
+    synthetic_fleet::enable_statement_counts(db).await;
+    let (meter, before) = (ResourceMeter::start(db).await?, (runtimes.worker.cpu_time(), runtimes.agents.cpu_time()));
+    let (start, failed_at) = (Instant::now(), db.now().await?);
+    let ids = select_failed(db, scenario).await?;
+    log(&format!("{} fileservers are now unreachable", ids.len()));
+    fake_agents.set_unreachable(ids);
+    let (mut report, mut down, mut first) = (LossReport::default(), true, None);
+    let (mut poll_duration, mut last_logged) = (Duration::ZERO, Instant::now());
+    let max_rows = max_findings(db)?;
+    while start.elapsed() < scenario.timeout && !is_over(&report, scenario) {
+        // Limit the overhead of polling to a twentieth of the time.
+        tokio::time::sleep(POLL_INTERVAL.max(poll_duration * 20)).await;
+        let poll = Instant::now();
+        if down && scenario.recover_after.is_some_and(|after| start.elapsed() >= after) {
+            log("the fileservers are reachable again");
+            fake_agents.set_unreachable(BTreeSet::new());
+            down = false;
         }
-        let brakes = crate::database::brakes::all(db).await?;
-        story.brakes.extend(brakes.into_iter().filter(|brake| brake.holds).map(|brake| brake.name));
-        let looks: Vec<_> = evaluations::history(db, GOAL, i64::MAX, 100).await?;
-        let looks: Vec<_> = looks.into_iter().filter(|look| look.began_at >= silent_at).collect();
-        // One that did not finish met the damage as well. Where none did, all is told from the return on.
-        let met = |look: &&EvaluationRow| look.opened > 0 || look.error.is_some();
-        first = first.or_else(|| looks.iter().rev().find(met).map(|look| look.began_at));
-        if first.is_none() && !silent {
+        let brakes = crate::database::circuit_breakers::all(db).await?;
+        report.breakers.extend(brakes.into_iter().filter(|brake| brake.tripped).map(|brake| brake.name));
+        let rows: Vec<_> = evaluations::history(db, GOAL, i64::MAX, 100).await?;
+        let rows: Vec<_> = rows.into_iter().filter(|poll| poll.started_at >= failed_at).collect();
+        // A failed evaluation also counts as detection. Without any detection, times count from the
+        // recovery.
+        let detected = |poll: &&EvaluationRow| poll.opened > 0 || poll.error.is_some();
+        first = first.or_else(|| rows.iter().rev().find(detected).map(|poll| poll.started_at));
+        if first.is_none() && !down {
             first = Some(db.now().await?);
         }
         if let Some(first) = first {
-            let moments = Moments { silent_at, first, now: db.now().await? };
-            note_looks(&mut story, moments, looks, most);
-            // While the backlog is written, to count it again and again would be in its way.
-            if story.backlog_s.is_some() || !silent {
-                note_repairs(&mut story, moments, &sample::progress(db, GOAL, first).await?, !silent);
+            let timestamps = LossTimestamps { failed_at, first, now: db.now().await? };
+            record_evaluations(&mut report, timestamps, rows, max_rows);
+            // Counting the backlog while it is being written would slow the write.
+            if report.backlog_s.is_some() || !down {
+                record_repairs(&mut report, timestamps, &synthetic_fleet::progress(db, GOAL, first).await?, !down);
             }
         }
-        if silent && loss.back_after.is_some() {
-            // What is repaired by now is not all: the others of a rack are found silent a few seconds later.
-            story.done_s = None;
+        if down && scenario.recover_after.is_some() {
+            // More repairs may follow, because the rest of a rack is detected a few seconds later.
+            report.done_s = None;
         }
-        if told.elapsed() >= TELLING {
-            say(&format!("after {} s: {} repairs done", began.elapsed().as_secs(), story.attempts));
-            told = Instant::now();
+        if last_logged.elapsed() >= PROGRESS_INTERVAL {
+            log(&format!("after {} s: {} repairs done", start.elapsed().as_secs(), report.attempts));
+            last_logged = Instant::now();
         }
-        // Until the backlog is there, each look is a time that is told.
-        looked = if story.backlog_s.is_some() { look.elapsed() } else { Duration::ZERO };
+        // Poll at the full rate until the backlog exists, because the poll time is a reported
+        // result.
+        poll_duration = if report.backlog_s.is_some() { poll.elapsed() } else { Duration::ZERO };
     }
-    story.each = (story.attempts > 0).then_some(meter.each(db, story.attempts).await?);
-    story.whole = meter.each(db, 1).await?;
-    let worker = ms(others.worker.spent().saturating_sub(before.0));
-    let agents = ms(others.agents.spent().saturating_sub(before.1));
-    let controller = (story.whole.cpu_ms - worker - agents).max(0.0);
-    story.parts = Parts { controller, worker, database: story.whole.database_cpu_ms, agents };
-    story.memory_bytes = processor::peak();
-    story.of_goals = sample::done(db, silent_at).await?.into_iter().collect();
-    story.in_vain = sample::in_vain(db, silent_at).await?;
-    Ok(story)
+    report.per_attempt = (report.attempts > 0).then_some(meter.per_operation(db, report.attempts).await?);
+    report.total = meter.per_operation(db, 1).await?;
+    let worker = ms(runtimes.worker.cpu_time().saturating_sub(before.0));
+    let agents = ms(runtimes.agents.cpu_time().saturating_sub(before.1));
+    let controller = (report.total.cpu_ms - worker - agents).max(0.0);
+    report.cpu_by_process = ComponentCpuTime { controller, worker, database: report.total.database_cpu_ms, agents };
+    report.memory_bytes = cpu::peak_resident_bytes();
+    report.attempts_by_goal = synthetic_fleet::successes_by_goal(db, failed_at).await?.into_iter().collect();
+    report.unsuccessful = synthetic_fleet::count_unsuccessful(db, failed_at).await?;
+    Ok(report)
 }
 
-/// Where those that were lost return, what follows shows in the evaluation after the end.
-fn is_over(story: &Story, loss: &Loss) -> bool {
-    let after = |done: f64| story.evaluations.iter().any(|look| look.after_s > done);
-    story.done_s.is_some_and(|done| loss.back_after.is_none() || after(done))
+/// Whether the scenario is over. If the fileservers return, waits for one more evaluation to show
+/// the effect.
+fn is_over(report: &LossReport, scenario: &LossScenario) -> bool {
+    let after = |done: f64| report.evaluations.iter().any(|row| row.after_s > done);
+    report.done_s.is_some_and(|done| scenario.recover_after.is_none() || after(done))
 }
 
-/// Findings that are kept of the goal.
-fn kept(db: &Database) -> anyhow::Result<i64> {
-    let goal = super::goals::chosen(db, &[])?.into_iter().find(|goal| goal.name == GOAL);
+/// The goal's maximum number of stored findings.
+fn max_findings(db: &Database) -> anyhow::Result<i64> {
+    let goal = super::goals::load(db, &[])?.into_iter().find(|goal| goal.name == GOAL);
     Ok(goal.and_then(|goal| i64::try_from(goal.max_rows).ok()).unwrap_or(i64::MAX))
 }
 
-/// By the database's clock.
+/// Timestamps by the database clock.
 #[derive(Clone, Copy)]
-struct Moments {
-    silent_at: Millis,
-    /// When the first evaluation that met the damage began.
+struct LossTimestamps {
+    failed_at: Millis,
+    /// Start of the first evaluation that detected the loss.
     first: Millis,
     now: Millis,
 }
 
-impl Moments {
+impl LossTimestamps {
     fn seconds(self, at: Millis) -> f64 {
         ratio(at - self.first, 1_000)
     }
 }
 
-fn note_looks(story: &mut Story, at: Moments, looks: Vec<EvaluationRow>, most: i64) {
-    story.waited_s = Some(ratio(at.first - at.silent_at, 1_000));
-    // Of a flood the most urgent are there, and may be repaired, before the others.
-    let opened: i64 = looks.iter().map(|look| look.opened).sum();
-    let whole = looks.iter().any(|look| look.opened > 0 && opened >= look.findings.min(most));
-    story.backlog_s = story.backlog_s.or_else(|| whole.then(|| at.seconds(at.now)));
-    let look = |look: EvaluationRow| Look {
-        after_s: at.seconds(look.began_at),
-        took_ms: look.took_ms,
-        findings: look.findings,
-        opened: look.opened,
-        closed: look.closed,
-        changed: look.changed,
-        error: look.error,
+fn record_evaluations(report: &mut LossReport, at: LossTimestamps, rows: Vec<EvaluationRow>, max_rows: i64) {
+    report.waited_s = Some(ratio(at.first - at.failed_at, 1_000));
+    // In a flood, the most urgent findings are written, and may be repaired, before the rest.
+    let opened: i64 = rows.iter().map(|row| row.opened).sum();
+    let complete = rows.iter().any(|row| row.opened > 0 && opened >= row.findings.min(max_rows));
+    report.backlog_s = report.backlog_s.or_else(|| complete.then(|| at.seconds(at.now)));
+    let row = |row: EvaluationRow| LossEvaluation {
+        after_s: at.seconds(row.started_at),
+        duration_ms: row.duration_ms,
+        findings: row.findings,
+        opened: row.opened,
+        closed: row.closed,
+        changed: row.changed,
+        error: row.error,
     };
-    story.evaluations = looks.into_iter().rev().map(look).collect();
+    report.evaluations = rows.into_iter().rev().map(row).collect();
 }
 
-fn note_repairs(story: &mut Story, at: Moments, progress: &sample::Progress, back: bool) {
-    story.first_repair_s = progress.started_at.map(|started| at.seconds(started));
-    story.attempts = progress.succeeded;
+fn record_repairs(report: &mut LossReport, at: LossTimestamps, progress: &synthetic_fleet::RepairProgress, recovered: bool) {
+    report.first_repair_s = progress.started_at.map(|started| at.seconds(started));
+    report.attempts = progress.succeeded;
     if let Some(started) = progress.started_at {
-        story.attempts_per_s = 1_000.0 * ratio(progress.succeeded, at.now - started);
+        report.attempts_per_s = 1_000.0 * ratio(progress.succeeded, at.now - started);
     }
-    if progress.open == 0 && (progress.succeeded > 0 || back) {
-        story.done_s = story.done_s.or_else(|| Some(at.seconds(at.now)));
+    if progress.open == 0 && (progress.succeeded > 0 || recovered) {
+        report.done_s = report.done_s.or_else(|| Some(at.seconds(at.now)));
     }
 }

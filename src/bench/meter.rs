@@ -1,71 +1,71 @@
-//! What many like things cost each: by the processors' time, and by what the database itself counts.
+//! Measures resource usage per operation, from CPU time and database statistics.
 
 use super::ms;
-use super::processor::Processor;
-use crate::database::{Database, Result, sample};
+use super::cpu::CpuClock;
+use crate::database::{Database, Result, synthetic_fleet};
 use serde::Serialize;
 use std::time::Duration;
 
-/// What was spent when a measurement began.
+/// Counter values at the start of a measurement.
 #[derive(Debug, Clone, Copy)]
-pub struct Meter {
-    processor: Processor,
-    spent: (Duration, Option<Duration>),
-    counts: sample::Counts,
+pub struct ResourceMeter {
+    cpu: CpuClock,
+    cpu_times: (Duration, Option<Duration>),
+    counts: synthetic_fleet::DatabaseStatistics,
 }
 
-/// What one of them cost, everything included that went on meanwhile.
+/// Resource usage per operation, including all concurrent activity.
 #[derive(Debug, Clone, Copy, Default, Serialize)]
-pub struct Each {
-    /// Transactions of the database; `SQLite` does not count them.
+pub struct ResourceUsage {
+    /// Database transactions. Not available on `SQLite`.
     pub transactions: Option<f64>,
-    /// Statements; counted where the server loads `pg_stat_statements`.
+    /// Statements, if the server loads `pg_stat_statements`.
     pub statements: Option<f64>,
-    /// Bytes written to the database's log; `SQLite` does not count them.
+    /// Bytes written to the write-ahead log. Not available on `SQLite`.
     pub log_bytes: Option<f64>,
-    /// Of processors, in this process: controller, workers, agents in memory, and `SQLite`.
+    /// CPU time of this process: controller, workers, fake agents and `SQLite`.
     pub cpu_ms: f64,
-    /// Of processors: the database, where it is another process of this machine.
+    /// CPU time of the database, if it is a separate local process.
     pub database_cpu_ms: Option<f64>,
 }
 
-/// A number of things in a time, or a part of them.
-#[allow(clippy::cast_precision_loss, reason = "numbers for people")]
+/// Divides two integers as floats. A divisor below 1 counts as 1.
+#[allow(clippy::cast_precision_loss, reason = "only used for display")]
 #[must_use]
-pub fn ratio(part: i64, of: i64) -> f64 {
-    part as f64 / of.max(1) as f64
+pub fn ratio(numerator: i64, denominator: i64) -> f64 {
+    numerator as f64 / denominator.max(1) as f64
 }
 
-impl Meter {
-    /// Begins to measure.
+impl ResourceMeter {
+    /// Starts a measurement.
     ///
     /// # Errors
-    /// When the engine fails.
-    pub async fn begin(db: &Database) -> Result<Self> {
-        let processor = Processor::of(db).await?;
-        Ok(Self { processor, spent: processor.spent(), counts: sample::counts(db).await? })
+    /// Fails on a database error.
+    pub async fn start(db: &Database) -> Result<Self> {
+        let cpu = CpuClock::for_database(db).await?;
+        Ok(Self { cpu, cpu_times: cpu.cpu_times(), counts: synthetic_fleet::counts(db).await? })
     }
 
-    /// What each of so many has cost since.
+    /// Returns the usage since the start, divided by the number of operations.
     ///
     /// # Errors
-    /// When the engine fails.
-    pub async fn each(&self, db: &Database, many: i64) -> Result<Each> {
-        let ((here, server), now) = (self.processor.spent(), sample::counts(db).await?);
+    /// Fails on a database error.
+    pub async fn per_operation(&self, db: &Database, operations: i64) -> Result<ResourceUsage> {
+        let ((local, server), now) = (self.cpu.cpu_times(), synthetic_fleet::counts(db).await?);
         let counted = |after: Option<i64>, before: Option<i64>| {
-            after.zip(before).map(|(after, before)| ratio(after - before, many))
+            after.zip(before).map(|(after, before)| ratio(after - before, operations))
         };
         let time =
-            |after: Duration, before: Duration| ms(after.saturating_sub(before)) / ratio(many.max(1), 1);
-        let within = self.spent.1 == Some(Duration::ZERO);
-        Ok(Each {
+            |after: Duration, before: Duration| ms(after.saturating_sub(before)) / ratio(operations.max(1), 1);
+        let in_process = self.cpu_times.1 == Some(Duration::ZERO);
+        Ok(ResourceUsage {
             transactions: counted(now.transactions, self.counts.transactions),
             statements: counted(now.statements, self.counts.statements),
             log_bytes: counted(now.log_bytes, self.counts.log_bytes),
-            cpu_ms: time(here, self.spent.0),
+            cpu_ms: time(local, self.cpu_times.0),
             database_cpu_ms: server
-                .zip(self.spent.1)
-                .filter(|_| !within)
+                .zip(self.cpu_times.1)
+                .filter(|_| !in_process)
                 .map(|(after, before)| time(after, before)),
         })
     }

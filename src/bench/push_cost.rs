@@ -1,13 +1,13 @@
-//! What a push's transactions in SQL cost with this program's indexes and triggers, and without them.
+//! Measures the database transactions of a push with and without trued's indexes and triggers.
 //!
-//! Two databases of the same sample, one of which has only primary and unique keys left. Turns alternate, so that
-//! whatever else happens on the machine is in both.
+//! Uses two databases with the same synthetic fleet, one stripped to primary and unique keys.
+//! Rounds alternate between them so that both see the same background noise.
 
 use super::{median, ms};
-use crate::database::pushes::{self, Closing, Opened, Opening};
+use crate::database::pushes::{self, PushHandle, OpenOutcome, OpenPushRequest};
 use crate::database::repositories;
-use crate::database::sample::{self, Sample};
-use crate::database::scratch::Scratch;
+use crate::database::synthetic_fleet::{self, SyntheticFleet};
+use crate::database::scratch::ScratchDatabase;
 use crate::model::checksum::Checksum;
 use crate::model::fleet::ReplicaState;
 use crate::model::id::RepositoryId;
@@ -15,69 +15,71 @@ use anyhow::Context as _;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
-/// Pushes of one turn: as many as `SQLite`'s log takes before it begins anew, so that its size tells what was written.
-const TURN: i64 = 25;
+/// Pushes per round. They fit into `SQLite`'s write-ahead log before it restarts, so its size
+/// equals the bytes written.
+const ROUND_SIZE: i64 = 25;
 
-/// What pushes cost in one of the two.
+/// Push cost in one of the two databases.
 #[derive(Debug, Clone, Serialize)]
-pub struct Cost {
-    /// Which.
+pub struct PushCost {
+    /// Scenario name.
     pub name: &'static str,
-    /// Opening and committing one, on average over the middle turn.
+    /// Mean time to open and commit a push in the median round.
     pub push_ms: f64,
-    /// Bytes that one writes to the database's log.
+    /// Bytes written to the write-ahead log per push.
     pub bytes: i64,
 }
 
-struct Side<'a> {
-    scratch: &'a Scratch,
-    turns: Vec<Duration>,
+struct Scenario<'a> {
+    scratch: &'a ScratchDatabase,
+    rounds: Vec<Duration>,
     bytes: i64,
 }
 
-/// Pushes in turns, each to another repository, which it makes larger by `adds` bytes.
+/// Runs rounds of pushes. Each push goes to a different repository and grows it by the given number
+/// of bytes.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn measure(with: &Scratch, repositories: i64, turns: i64, adds: i64) -> anyhow::Result<Vec<Cost>> {
-    let without = with.like().await?;
-    let sample = Sample { repositories, fileservers: 30, racks: 10, wanted: 3, stale: 100, seed: 1 };
+/// Fails on a database error.
+pub async fn measure(with: &ScratchDatabase, repositories: i64, rounds: i64, added_bytes: i64) -> anyhow::Result<Vec<PushCost>> {
+    let without = with.sibling().await?;
+    let sample = SyntheticFleet { repositories, fileservers: 30, racks: 10, replication_factor: 3, stale_per_million: 100, seed: 1 };
     for scratch in [with, &without] {
-        sample.make(scratch.database(), |_| {}).await?;
+        sample.create(scratch.database(), |_| {}).await?;
     }
-    sample::strip(without.database()).await?;
-    let mut sides = [with, &without].map(|scratch| Side { scratch, turns: Vec::new(), bytes: 0 });
-    for turn in 0..turns.max(1) {
-        for side in &mut sides {
-            let db = side.scratch.database();
-            let before = sample::logged(db, true).await?;
-            let began = Instant::now();
-            for number in 0..TURN {
-                push(side.scratch, RepositoryId(1 + (turn * TURN + number) * 7 % repositories), adds).await?;
+    synthetic_fleet::strip_indexes(without.database()).await?;
+    let mut scenarios = [with, &without].map(|scratch| Scenario { scratch, rounds: Vec::new(), bytes: 0 });
+    for round in 0..rounds.max(1) {
+        for scenario in &mut scenarios {
+            let db = scenario.scratch.database();
+            let before = synthetic_fleet::wal_bytes(db, true).await?;
+            let start = Instant::now();
+            for number in 0..ROUND_SIZE {
+                push(scenario.scratch, RepositoryId(1 + (round * ROUND_SIZE + number) * 7 % repositories), added_bytes).await?;
             }
-            side.turns.push(began.elapsed());
-            side.bytes += sample::logged(db, false).await? - before;
+            scenario.rounds.push(start.elapsed());
+            scenario.bytes += synthetic_fleet::wal_bytes(db, false).await? - before;
         }
     }
-    let names = ["with indexes and triggers", "with keys alone"];
-    let cost = |(name, side): (&'static str, Side<'_>)| Cost {
+    let names = ["with indexes and triggers", "with keys only"];
+    let cost = |(name, scenario): (&'static str, Scenario<'_>)| PushCost {
         name,
-        push_ms: ms(median(side.turns) / 25),
-        bytes: side.bytes / (turns.max(1) * TURN),
+        push_ms: ms(median(scenario.rounds) / 25),
+        bytes: scenario.bytes / (rounds.max(1) * ROUND_SIZE),
     };
-    Ok(names.into_iter().zip(sides).map(cost).collect())
+    Ok(names.into_iter().zip(scenarios).map(cost).collect())
 }
 
-/// As a router does it: opened, voted for by all, committed with the size that it has now.
-pub(super) async fn push(scratch: &Scratch, repository: RepositoryId, adds: i64) -> anyhow::Result<()> {
+/// Opens and commits a push as a router does, with all replicas voting and the size updated.
+pub(super) async fn push(scratch: &ScratchDatabase, repository: RepositoryId, added_bytes: i64) -> anyhow::Result<()> {
     let db = scratch.database();
-    let row = repositories::by_id(db, repository).await?.context("a repository of the sample")?;
-    let places = pushes::places(db, repository).await?;
-    let live = places.iter().filter(|place| place.state == ReplicaState::Live && place.in_sync);
-    let ready: Vec<_> = live.map(|place| place.id).collect();
+    let row = repositories::by_id(db, repository).await?.context("repository not found in the synthetic fleet")?;
+    let replicas = pushes::replicas(db, repository).await?;
+    let live = replicas.iter().filter(|replica| replica.state == ReplicaState::Live && replica.in_sync);
+    let ready: Vec<_> = live.map(|replica| replica.id).collect();
     let sum = blake3::hash(&row.version.to_le_bytes());
     let new = Checksum { key: 1, sum: *sum.as_bytes() };
-    let opening = Opening {
+    let opening = OpenPushRequest {
         repository,
         router: "bench",
         base_version: row.version,
@@ -85,10 +87,10 @@ pub(super) async fn push(scratch: &Scratch, repository: RepositoryId, adds: i64)
         new,
         ready: &ready,
         lease_ms: 60_000,
-        above: 0,
+        min_epoch: 0,
     };
-    let Opened::Open(open) = pushes::open(db, &opening).await? else { anyhow::bail!("a push did not open") };
-    let closing = Closing { repository, id: open.id, epoch: open.epoch, base_version: open.base_version };
-    pushes::commit(db, closing, &new, &ready, row.bytes.saturating_add(adds)).await?;
+    let OpenOutcome::Open(open) = pushes::open(db, &opening).await? else { anyhow::bail!("failed to open a push") };
+    let closing = PushHandle { repository, id: open.id, epoch: open.epoch, base_version: open.base_version };
+    pushes::commit(db, closing, &new, &ready, row.bytes.saturating_add(added_bytes)).await?;
     Ok(())
 }

@@ -1,31 +1,31 @@
-//! Tests of what measuring needs, and of what keeps it cheap: plans.
+//! Tests of the benchmark helpers, and of query plans and goals on synthetic fleets.
 
 use super::*;
-use crate::database::scratch::Scratch;
+use crate::database::scratch::ScratchDatabase;
 use crate::database::tests::postgres;
 
-mod behind;
-mod kept;
+mod under_replicated;
+mod quarantine_retention;
 mod packed;
 mod plans;
 mod rechecks;
 mod sessions;
-mod slight;
-mod turns;
+mod single_fault;
+mod fairness;
 
-async fn engines() -> impl Iterator<Item = Scratch> {
-    [Scratch::sqlite().await.unwrap()].into_iter().chain(postgres().await)
+async fn engines() -> impl Iterator<Item = ScratchDatabase> {
+    [ScratchDatabase::sqlite().await.unwrap()].into_iter().chain(postgres().await)
 }
 
 #[test]
 fn every_page_is_measured() {
-    let routes = include_str!("../http/pages.rs").lines().filter(|line| line.contains(", get("));
+    let routes = include_str!("../http/ui.rs").lines().filter(|line| line.contains(", get("));
     let pages: Vec<_> = routes.filter_map(|line| line.split('"').nth(1)).collect();
-    assert_eq!(pages, answers::PAGES);
+    assert_eq!(pages, responses::PAGES);
 }
 
 #[test]
-fn the_median_is_the_middle_one_whatever_the_order() {
+fn median_ignores_input_order() {
     let times = [5, 1, 9].map(Duration::from_secs).to_vec();
     assert_eq!((median(times), median(vec![])), (Duration::from_secs(5), Duration::ZERO));
 }

@@ -1,4 +1,4 @@
-//! The tree of commands, flags and their help.
+//! Commands, flags and their help text.
 
 mod bench;
 mod blank;
@@ -10,22 +10,22 @@ pub mod slips;
 mod times;
 mod tokens;
 pub mod told;
-mod verbs;
+mod resources;
 mod work;
 
-pub use bench::{BenchCommand, BenchVerb, Loss, Named, SampleFleet};
-pub use goal::{GoalCommand, GoalVerb, NewGoal, SetValues};
-pub use health::{HealthCommand, HealthVerb};
-pub use inventory::{Asked, InventoryCommand, InventoryVerb};
-pub use verbs::{
-    AcceptEmpty, AddedRole, Change, Evacuate, FileserverCommand, FileserverVerb, Import, Lost, OkToStop,
-    PartCommand, PartVerb, Quiesce, RepoCommand, RepoVerb,
+pub use bench::{BenchCommand, BenchSubcommand, LossBenchArgs, BenchDatabaseArgs, SyntheticFleetArgs};
+pub use goal::{GoalCommand, GoalSubcommand, NewGoalArgs, GoalOverrideArgs};
+pub use health::{HealthCommand, HealthSubcommand};
+pub use inventory::{InventoryArgs, InventoryCommand, InventorySubcommand};
+pub use resources::{
+    AcceptEmptyArgs, ComponentRoleArg, ChangeArgs, EvacuateArgs, FileserverCommand, FileserverSubcommand, ImportArgs, LostArgs, OkToStopArgs,
+    ComponentCommand, ComponentSubcommand, QuiesceArgs, RepoCommand, RepoSubcommand,
 };
 
-pub use tokens::{Audit, TokenCommand, TokenVerb};
+pub use tokens::{AuditArgs, TokenCommand, TokenSubcommand};
 pub use work::{
-    AttemptVerb, Attempts, Backlog, BacklogVerb, Choice, Filter, Glance, LimitVerb, LimitsCommand,
-    RepairCommand, RepairVerb, Watch,
+    AttemptSubcommand, AttemptsArgs, BacklogArgs, BacklogSubcommand, FindingSelectionArgs, FindingFilterArgs, StatusArgs, LimitSubcommand, LimitsCommand,
+    RepairCommand, RepairSubcommand, WatchArgs,
 };
 
 use crate::config::value;
@@ -38,291 +38,294 @@ use std::path::PathBuf;
 #[derive(Debug, Parser)]
 #[command(name = "trued", version, about, propagate_version = true, max_term_width = 100)]
 pub struct Arguments {
-    /// Flags of every command.
+    /// Flags accepted by every command.
     #[command(flatten)]
-    pub global: Global,
-    /// What to do.
+    pub global: GlobalArgs,
+    /// The command to run.
     #[command(subcommand)]
     pub command: Command,
 }
 
-/// Flags of every command.
+/// Flags accepted by every command.
 #[derive(Debug, Clone, Args)]
-pub struct Global {
-    /// Address of the API; without it, the one that DIR of --data names.
+pub struct GlobalArgs {
+    /// API URL. Defaults to the URL recorded in the --data directory.
     #[arg(long, global = true, env = "TRUED_URL", value_name = "URL")]
     pub url: Option<String>,
-    /// A file that holds the token to ask with; without it, what `TRUED_TOKEN` holds, if anything.
+    /// File that contains the API token. Defaults to the value of `TRUED_TOKEN`, if set.
     #[arg(long, global = true, value_name = "FILE")]
     pub token_file: Option<PathBuf>,
     /// Data directory of `trued up`.
     #[arg(long, global = true, default_value = "./trued-data", value_name = "DIR")]
     pub data: PathBuf,
-    /// How answers are written.
-    #[arg(short, long, global = true, value_enum, default_value_t = Output::Table)]
-    pub output: Output,
-    /// How log lines are written.
-    #[arg(long, global = true, value_enum, default_value_t = Log::Text)]
-    pub log_format: Log,
-    /// A configuration file, over /etc/trued/trued.toml.
+    /// Output format.
+    #[arg(short, long, global = true, value_enum, default_value_t = OutputFormat::Table)]
+    pub output: OutputFormat,
+    /// Log format.
+    #[arg(long, global = true, value_enum, default_value_t = LogFormatArg::Text)]
+    pub log_format: LogFormatArg,
+    /// Configuration file whose values override /etc/trued/trued.toml.
     #[arg(long, global = true, value_name = "FILE")]
     pub config: Option<PathBuf>,
 }
 
-/// How answers are written.
+/// Output format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Output {
-    /// For people.
+pub enum OutputFormat {
+    /// Human-readable table.
     Table,
-    /// For people: everything that JSON has, as a table.
+    /// Table with every field of the JSON output.
     Wide,
-    /// For programs.
+    /// JSON.
     Json,
-    /// For programs and people: the same as JSON has.
+    /// YAML with the same fields as the JSON output.
     Yaml,
-    /// For spreadsheets: a line for each thing in the answer's list.
+    /// CSV with one row per list item.
     Csv,
 }
 
-/// How log lines are written.
+/// Log format.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub enum Log {
-    /// For people.
+pub enum LogFormatArg {
+    /// Human-readable text.
     Text,
-    /// For programs.
+    /// JSON.
     Json,
 }
 
-impl From<Log> for LogFormat {
-    fn from(log: Log) -> Self {
+impl From<LogFormatArg> for LogFormat {
+    fn from(log: LogFormatArg) -> Self {
         match log {
-            Log::Text => Self::Text,
-            Log::Json => Self::Json,
+            LogFormatArg::Text => Self::Text,
+            LogFormatArg::Json => Self::Json,
         }
     }
 }
 
-/// What to do.
+/// Top-level commands.
 #[derive(Debug, Subcommand)]
 pub enum Command {
-    /// Run everything on this machine: controller, worker, API, and fileservers' agents.
-    Up(Up),
+    /// Run a whole fleet on this machine: controller, worker, API and fileserver agents.
+    Up(UpArgs),
     /// Run a controller and the API.
-    Serve(Serve),
+    Serve(ServeArgs),
     /// Run a worker.
-    Worker(Worker),
-    /// Run a router: Git clients' requests over HTTP.
-    Router(Router),
-    /// Run a fileserver's agent.
-    Agent(Agent),
-    /// Bring the database's tables up to date.
-    Migrate(Migrate),
-    /// What lies on disks, against the database.
+    Worker(WorkerArgs),
+    /// Run a router, which serves Git clients over HTTP.
+    Router(RouterArgs),
+    /// Run a fileserver agent.
+    Agent(AgentArgs),
+    /// Migrate the database schema.
+    Migrate(MigrateArgs),
+    /// Compare replicas on disk with the database.
     Inventory(InventoryCommand),
-    /// Parts of the fleet and their keys.
-    Part(PartCommand),
-    /// Who changed what, and why.
-    Audit(Audit),
-    /// Tokens: who may ask the API, and what.
+    /// Manage components and their keys.
+    Component(ComponentCommand),
+    /// Show the audit log.
+    Audit(AuditArgs),
+    /// Manage API tokens.
     Token(TokenCommand),
-    /// Repositories.
+    /// Manage repositories.
     Repo(RepoCommand),
-    /// Fileservers.
+    /// Manage fileservers.
     Fileserver(FileserverCommand),
-    /// Goals.
+    /// Manage goals.
     ///
-    /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml: ten minutes later it goes, with
-    /// its findings.
+    /// A goal is removed by deleting its file NAME.sql and its fixture tests/NAME.toml. The goal
+    /// and its findings disappear ten minutes later.
     Goal(GoalCommand),
-    /// Repairs, with the limits that hold.
+    /// Inspect repairs and their effective limits.
     Repair(RepairCommand),
-    /// Open findings that need a repair.
-    Backlog(Backlog),
-    /// Attempts that are queued or running.
-    Attempts(Attempts),
-    /// Limits: what holds, who owns it, and setting them while everything runs.
+    /// List and manage open findings that need a repair.
+    Backlog(BacklogArgs),
+    /// List or cancel queued and running attempts.
+    Attempts(AttemptsArgs),
+    /// Show limits and their sources, or override them at run time.
     Limits(LimitsCommand),
-    /// Why a repository, replica or fileserver is as it is: goals, repairs, their story.
-    Why(Why),
-    /// The fleet at a glance. Exit code 3: findings are open; 7: a goal is unknown.
-    Status(Glance),
-    /// Health codes: muting what is known of for a while; `trued status` shows those that are raised.
+    /// Explain the state of a repository, replica or fileserver: goals, repairs and history.
+    Why(WhyArgs),
+    /// Show a summary of the fleet. Exit code 3: findings are open; 7: a goal is unknown.
+    Status(StatusArgs),
+    /// Mute or unmute health codes. `trued status` shows the active codes.
     Health(HealthCommand),
-    /// The configuration.
+    /// Check or show the configuration.
     Config(ConfigCommand),
-    /// Print what a shell needs to complete commands and flags.
+    /// Print a shell completion script.
     Completions {
-        /// The shell.
+        /// Shell to generate the script for.
         shell: clap_complete::Shell,
     },
-    /// Print a manual page: trued(1), or that of a command; with --directory write all of them.
+    /// Print the manual page for trued(1) or a command, or write all pages with --directory.
     Man {
         /// The command, such as `goal check`.
         #[arg(value_name = "COMMAND")]
         command: Vec<String>,
-        /// Write a page for each command there.
+        /// Write one page per command to this directory.
         #[arg(long, value_name = "DIR", conflicts_with = "command")]
         directory: Option<PathBuf>,
     },
-    /// What things cost, measured over fleets that are made for that.
+    /// Run benchmarks on synthetic fleets.
     Bench(BenchCommand),
 }
 
-/// `trued up`
+/// Arguments of `trued up`.
 #[derive(Debug, Args)]
-pub struct Up {
-    /// Address of the API, IP:PORT; without it, http.listen, which is 127.0.0.1:7080 unless configured. Port 0 takes a
-    /// free one.
+pub struct UpArgs {
+    /// API listen address, IP:PORT. Defaults to http.listen (127.0.0.1:7080 unless configured).
+    /// Port 0 selects a free port.
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
-    /// How many fileservers, each in a rack of its own. A repository wants 3 copies by default: with fewer than 3
-    /// fileservers, copies are missing.
+    /// Number of fileservers, each in its own rack. The default replication factor is 3, so fewer
+    /// than 3 fileservers leave repositories under-replicated.
     #[arg(long, default_value_t = 4, value_parser = clap::value_parser!(u16).range(1..=64), value_name = "N")]
     pub fileservers: u16,
-    /// When goals that name no schedule are evaluated: cron with seconds, UTC.
-    #[arg(long, value_parser = checked_schedule, value_name = "CRON")]
+    /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC.
+    #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
     pub schedule: Option<String>,
-    /// How long a fileserver may be offline before its copies are made elsewhere.
-    #[arg(long, value_parser = checked_duration, value_name = "DURATION")]
+    /// How long a fileserver may be offline before its replicas are re-replicated.
+    #[arg(long, value_parser = validate_duration, value_name = "DURATION")]
     pub grace: Option<String>,
-    /// Leave agents that die dead.
+    /// Do not restart agents that exit.
     #[arg(long)]
     pub no_respawn: bool,
-    /// The database, instead of a file in the data directory.
+    /// Database URL. Defaults to a file in the data directory.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Address that Git clients clone from; without it, a free port of this machine's own, the same at each start.
+    /// Listen address for Git clients. Defaults to a free local port, which is reused on each
+    /// start.
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub router_listen: Option<SocketAddr>,
-    /// Bytes that each fileserver says it has, such as 10GiB; without it, an equal share of the disk.
-    #[arg(long, value_parser = checked_size, value_name = "SIZE")]
+    /// Capacity that each fileserver reports, such as 10GiB. Defaults to an equal share of the
+    /// disk.
+    #[arg(long, value_parser = validate_size, value_name = "SIZE")]
     pub capacity: Option<String>,
 }
 
-/// `trued serve`
+/// Arguments of `trued serve`.
 #[derive(Debug, Args)]
-pub struct Serve {
-    /// The controller's enrolment file, from `trued part add controller NAME`.
+pub struct ServeArgs {
+    /// The controller's credentials file, from `trued part add controller NAME`.
     #[arg(long, value_name = "FILE")]
-    pub enrolment: PathBuf,
-    /// Run a worker too.
+    pub credentials: PathBuf,
+    /// Also run a worker.
     #[arg(long, requires = "worker_enrolment")]
     pub worker: bool,
-    /// That worker's enrolment file.
+    /// The worker's credentials file.
     #[arg(long, value_name = "FILE")]
-    pub worker_enrolment: Option<PathBuf>,
-    /// The database.
+    pub worker_credentials: Option<PathBuf>,
+    /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Address of the API.
+    /// API listen address.
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
-    /// When goals that name no schedule are evaluated: cron with seconds, UTC.
-    #[arg(long, value_parser = checked_schedule, value_name = "CRON")]
+    /// Default evaluation schedule for goals, as a cron expression with seconds, in UTC.
+    #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
     pub schedule: Option<String>,
-    /// How long a fileserver may be offline before its copies are made elsewhere.
-    #[arg(long, value_parser = checked_duration, value_name = "DURATION")]
+    /// How long a fileserver may be offline before its replicas are re-replicated.
+    #[arg(long, value_parser = validate_duration, value_name = "DURATION")]
     pub grace: Option<String>,
 }
 
-/// `trued worker`
+/// Arguments of `trued worker`.
 #[derive(Debug, Args)]
-pub struct Worker {
-    /// The worker's enrolment file, from `trued part add worker NAME`.
+pub struct WorkerArgs {
+    /// The worker's credentials file, from `trued part add worker NAME`.
     #[arg(long, value_name = "FILE")]
-    pub enrolment: PathBuf,
-    /// The database.
+    pub credentials: PathBuf,
+    /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
 }
 
-/// `trued router`
+/// Arguments of `trued router`.
 #[derive(Debug, Args)]
-pub struct Router {
-    /// The router's enrolment file, from `trued part add router NAME`.
+pub struct RouterArgs {
+    /// The router's credentials file, from `trued part add router NAME`.
     #[arg(long, value_name = "FILE")]
-    pub enrolment: PathBuf,
-    /// The database.
+    pub credentials: PathBuf,
+    /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Address that Git clients' requests come to.
+    /// Listen address for Git clients.
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub listen: Option<SocketAddr>,
 }
 
-/// `trued agent`
+/// Arguments of `trued agent`.
 #[derive(Debug, Args)]
-pub struct Agent {
-    /// The agent's enrolment file, from `trued fileserver add NAME`.
+pub struct AgentArgs {
+    /// The agent's credentials file, from `trued fileserver add NAME`.
     #[arg(long, value_name = "FILE")]
-    pub enrolment: PathBuf,
-    /// The directory that it owns.
+    pub credentials: PathBuf,
+    /// Storage directory that the agent owns.
     #[arg(long, value_name = "DIR")]
     pub root: PathBuf,
-    /// Address to listen on.
+    /// Listen address.
     #[arg(long, value_parser = value::address, value_name = "ADDR")]
     pub listen: SocketAddr,
-    /// Bytes that it says it has, such as 10GiB.
-    #[arg(long, value_parser = checked_size, value_name = "SIZE")]
+    /// Capacity that the agent reports, such as 10GiB.
+    #[arg(long, value_parser = validate_size, value_name = "SIZE")]
     pub capacity: Option<String>,
-    /// End when standard input ends: the parent is gone.
+    /// Exit when stdin closes, which means that the parent process has exited.
     #[arg(long, hide = true)]
     pub until_stdin_closes: bool,
 }
 
-/// `trued migrate`
+/// Arguments of `trued migrate`.
 #[derive(Debug, Args)]
-pub struct Migrate {
-    /// The database.
+pub struct MigrateArgs {
+    /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// Only say how its tables stand, and make no file; exit code 1: migrations are missing, 2: a newer trued made
-    /// them, or there are none.
+    /// Only report the schema status; create no file. Exit code 1: migrations are pending; 2: the
+    /// schema is missing or from a newer trued.
     #[arg(long)]
     pub check: bool,
 }
 
-/// `trued why`
+/// Arguments of `trued why`.
 #[derive(Debug, Args)]
-pub struct Why {
-    /// A repository or fileserver by name or number, REPOSITORY@FILESERVER, or a key as the backlog has it, key:TEXT.
+pub struct WhyArgs {
+    /// Name or ID of a repository or fileserver, REPOSITORY@FILESERVER, or key:TEXT as shown in the
+    /// backlog.
     pub subject: String,
 }
 
-/// `trued config`
+/// Arguments of `trued config`.
 #[derive(Debug, Args)]
 pub struct ConfigCommand {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
-    pub verb: ConfigVerb,
+    pub verb: ConfigSubcommand,
 }
 
-/// What to do with the configuration.
+/// Subcommands of `trued config`.
 #[derive(Debug, Subcommand)]
-pub enum ConfigVerb {
-    /// Read all of it, with what it sets over goals, and say what is wrong; opens nothing but files.
+pub enum ConfigSubcommand {
+    /// Validate the configuration, including goal overrides. Reads only files by default.
     Check {
-        /// Also ask the database and Redis, as a start does; changes no table.
+        /// Also connect to the database and Redis, as at startup. Does not modify the database.
         #[arg(long)]
         connect: bool,
     },
-    /// Show every key with its value; passwords are masked.
+    /// Show every key and its value, with passwords masked.
     Show {
-        /// Where each value came from.
+        /// Show the source of each value.
         #[arg(long)]
         origin: bool,
     },
 }
 
-fn checked_duration(text: &str) -> Result<String, String> {
+fn validate_duration(text: &str) -> Result<String, String> {
     times::duration(text)
 }
 
-fn checked_size(text: &str) -> Result<String, String> {
+fn validate_size(text: &str) -> Result<String, String> {
     value::size(text).map(|_| text.to_owned())
 }
 
-fn checked_schedule(text: &str) -> Result<String, String> {
+fn validate_schedule(text: &str) -> Result<String, String> {
     value::schedule(text).map(|_| text.to_owned())
 }
 
@@ -336,12 +339,12 @@ mod tests {
     }
 
     #[test]
-    fn the_tree_of_commands_is_sound() {
+    fn command_definitions_are_valid() {
         Arguments::command().debug_assert();
     }
 
     #[test]
-    fn wrong_flags_are_told_what_is_near() {
+    fn suggests_similar_commands_and_flags() {
         let error = parse("trued statu").unwrap_err().to_string();
         assert!(error.contains("status"), "{error}");
         let error = parse("trued up --fileserver 3").unwrap_err().to_string();
@@ -349,8 +352,8 @@ mod tests {
     }
 
     #[test]
-    fn values_are_checked_before_anything_is_opened() {
-        for wrong in [
+    fn rejects_invalid_values_while_parsing() {
+        for invalid in [
             "trued up --grace soon",
             "trued up --fileservers 0",
             "trued up --capacity much",
@@ -361,7 +364,7 @@ mod tests {
             "trued repo create x --object-format md5",
             "trued serve --worker --enrolment x",
         ] {
-            assert!(parse(wrong).is_err(), "{wrong}");
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
         let schedule = ["trued", "up", "--schedule", "*/5 * * * *"];
         let error = Arguments::try_parse_from(schedule).unwrap_err().to_string();
@@ -369,30 +372,30 @@ mod tests {
     }
 
     #[test]
-    fn a_wrong_value_is_told_with_what_is_right() {
-        for (wrong, right) in [
+    fn invalid_value_error_describes_expected_format() {
+        for (invalid, expected) in [
             ("trued up --listen 7080", "\"7080\" is not an address such as 127.0.0.1:7080"),
             ("trued up --router-listen localhost:1", "\"localhost:1\" is not an address such as"),
             ("trued repo set-replicas x four", "\"four\" is not a whole number from 1 to"),
             ("trued repo create x --replicas 0", "\"0\" is not a whole number from 1 to"),
         ] {
-            let error = parse(wrong).unwrap_err().to_string();
-            assert!(error.contains(right), "{error}");
+            let error = parse(invalid).unwrap_err().to_string();
+            assert!(error.contains(expected), "{error}");
         }
     }
 
     #[test]
-    fn global_flags_stand_before_or_after_the_command() {
+    fn accepts_global_flags_before_or_after_command() {
         assert!(parse("trued --url http://127.0.0.1:1 status -o json").is_ok());
         assert!(parse("trued status -o json --url http://127.0.0.1:1").is_ok());
         assert!(parse("trued up --data ./d --no-respawn").is_ok());
     }
 
     #[test]
-    fn the_address_of_a_new_fileserver_is_not_taken_for_the_api() {
+    fn fileserver_add_url_is_not_the_api_url() {
         let line = "trued fileserver add fs-9 --rack r --url http://agent:1 --api http://api:1";
         let Command::Fileserver(FileserverCommand { verb }) = parse(line).unwrap().command else { panic!() };
-        let FileserverVerb::Add { agent_url, api, .. } = verb else { panic!() };
+        let FileserverSubcommand::Add { agent_url, api, .. } = verb else { panic!() };
         assert_eq!((agent_url.as_str(), api.as_deref()), ("http://agent:1", Some("http://api:1")));
         assert!(parse("trued fileserver add fs-9 --rack r").is_err());
     }

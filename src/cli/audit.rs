@@ -1,46 +1,46 @@
-//! `trued audit`: who changed what, and why.
+//! `trued audit`: shows the audit log.
 
-use super::args::{Audit, Global};
-use super::client::Client;
+use super::args::{AuditArgs, GlobalArgs};
+use super::client::ApiClient;
 use super::failure::Exit;
-use super::output::{self, moment};
-use crate::http::shapes::{AuditList, ChangeKept};
+use super::output::{self, format_timestamp};
+use crate::http::types::{AuditList, AuditLogEntry};
 use crate::model::Millis;
 
-/// Runs it.
+/// Runs `trued audit`.
 ///
 /// # Errors
-/// When nobody answers, or the answer is no.
-pub async fn run(global: &Global, ask: Audit) -> anyhow::Result<Exit> {
-    let client = Client::new(global)?;
-    let most = usize::from(ask.limit);
-    let mut all = AuditList { now: 0, changes: Vec::new(), next: ask.before };
+/// Fails if the API is unreachable or rejects the request.
+pub async fn run(global: &GlobalArgs, args: AuditArgs) -> anyhow::Result<Exit> {
+    let client = ApiClient::new(global)?;
+    let max_entries = usize::from(args.limit);
+    let mut all = AuditList { now: 0, changes: Vec::new(), next: args.before };
     loop {
-        let left = most - all.changes.len();
-        let mut query = vec![("limit", left.to_string())];
+        let remaining = max_entries - all.changes.len();
+        let mut query = vec![("limit", remaining.to_string())];
         query.extend(all.next.map(|before| ("before", before.to_string())));
-        let wanted = [("who", &ask.who), ("what", &ask.what), ("subject", &ask.subject)];
-        query.extend(wanted.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))));
+        let filters = [("who", &args.actor), ("what", &args.action), ("subject", &args.subject)];
+        query.extend(filters.into_iter().filter_map(|(name, value)| Some((name, value.clone()?))));
         let page: AuditList = client.get(&["audit"], &query).await?;
         all.now = page.now;
         all.next = page.next;
         all.changes.extend(page.changes);
-        // A page may be short where what is asked for is rare.
-        if all.changes.len() >= most || all.next.is_none() {
+        // A page can be short when few entries match the filter.
+        if all.changes.len() >= max_entries || all.next.is_none() {
             break;
         }
     }
-    output::answer(global.output, &all, || {
+    output::print_value(global.output, &all, || {
         let columns = ["ID", "WHEN", "WHO", "WHAT", "SUBJECT", "WHY"];
         output::table(&columns, all.changes.iter().map(|row| cells(row, all.now)))
     })?;
     if let Some(next) = all.next {
-        eprintln!("there are older ones: --before {next}");
+        eprintln!("use --before {next} to show older entries");
     }
     Ok(Exit::Done)
 }
 
-fn cells(row: &ChangeKept, now: Millis) -> Vec<String> {
-    let why = row.reason.clone().unwrap_or_else(|| "-".to_owned());
-    vec![row.id.to_string(), moment(row.at, now), row.who.clone(), row.what.clone(), row.subject.clone(), why]
+fn cells(row: &AuditLogEntry, now: Millis) -> Vec<String> {
+    let reason = row.reason.clone().unwrap_or_else(|| "-".to_owned());
+    vec![row.id.to_string(), format_timestamp(row.at, now), row.actor.clone(), row.action.clone(), row.subject.clone(), reason]
 }

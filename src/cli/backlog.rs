@@ -1,45 +1,46 @@
-//! `trued backlog`: open findings that need a repair, what each waits for, and what a person does to many.
+//! `trued backlog`: lists open findings that need a repair and applies bulk actions to them.
 //!
-//! A verb acts on a snapshot: the numbers of the findings that the filter matches are read
-//! first, said, and asked for; what comes up after that is not touched.
+//! An action applies to a snapshot. The IDs that match the filter are read first and then
+//! confirmed, so findings opened later are not affected.
 
-use super::args::{Backlog, BacklogVerb, Choice, Filter, Global};
-use super::client::Client;
-use super::failure::{Exit, Failure};
-use super::output::{self, age, counted, number};
+use super::args::{BacklogArgs, BacklogSubcommand, FindingSelectionArgs, FindingFilterArgs, GlobalArgs};
+use super::client::ApiClient;
+use super::failure::{Exit, CliError};
+use super::output::{self, format_duration, counted, format_number};
 use super::remedy;
 use crate::clock;
 use crate::config::value;
 use crate::database::report::BacklogRow;
-use crate::http::shapes::{BacklogIds, BacklogList, Changed, Chosen, FindingStory, Moved};
+use crate::http::types::{BacklogIds, BacklogList, ChangeResponse, BulkActionRequest, FindingDetails, BulkActionResponse};
 use crate::model::Millis;
 use indicatif::{ProgressBar, ProgressStyle};
 use std::io::{IsTerminal as _, Write as _};
 use std::time::Duration;
 
-/// Findings in one request. The API takes ten times as many, and whoever waits sees nothing meanwhile.
-const AT_ONCE: usize = 2_000;
+/// Findings per request. The API accepts ten times as many, but larger batches would show no
+/// progress.
+const BATCH_SIZE: usize = 2_000;
 
-/// Runs it.
+/// Runs `trued backlog`.
 ///
 /// # Errors
-/// When nobody answers.
-pub async fn run(global: &Global, ask: Backlog) -> anyhow::Result<Exit> {
-    match ask.verb {
-        None => list(global, &ask.filter, ask.limit).await,
-        Some(BacklogVerb::Show { id }) => show(global, id).await,
-        Some(BacklogVerb::Retry { choice }) => act(global, "retry", choice, Chosen::default()).await,
-        Some(BacklogVerb::Cancel { wait, choice }) => {
-            let wait_ms = Some(value::duration(&wait).map_err(Failure::usage)?);
-            act(global, "cancel", choice, Chosen { wait_ms, ..Chosen::default() }).await
+/// Fails if the API is unreachable.
+pub async fn run(global: &GlobalArgs, args: BacklogArgs) -> anyhow::Result<Exit> {
+    match args.verb {
+        None => list(global, &args.filter, args.limit).await,
+        Some(BacklogSubcommand::Show { id }) => show(global, id).await,
+        Some(BacklogSubcommand::Retry { selection: choice }) => apply_action(global, "retry", choice, BulkActionRequest::default()).await,
+        Some(BacklogSubcommand::Cancel { wait, selection: choice }) => {
+            let wait_ms = Some(value::duration(&wait).map_err(CliError::usage)?);
+            apply_action(global, "cancel", choice, BulkActionRequest { wait_ms, ..BulkActionRequest::default() }).await
         }
-        Some(BacklogVerb::Bump { priority, choice }) => {
-            act(global, "bump", choice, Chosen { priority: Some(priority), ..Chosen::default() }).await
+        Some(BacklogSubcommand::Bump { priority, selection: choice }) => {
+            apply_action(global, "bump", choice, BulkActionRequest { priority: Some(priority), ..BulkActionRequest::default() }).await
         }
     }
 }
 
-fn query(filter: &Filter) -> Vec<(&'static str, String)> {
+fn query(filter: &FindingFilterArgs) -> Vec<(&'static str, String)> {
     let mut query = Vec::new();
     query.extend(filter.goal.clone().map(|goal| ("goal", goal)));
     query.extend(filter.fileserver.clone().map(|name| ("fileserver", name)));
@@ -47,85 +48,85 @@ fn query(filter: &Filter) -> Vec<(&'static str, String)> {
     query
 }
 
-async fn list(global: &Global, filter: &Filter, limit: u32) -> anyhow::Result<Exit> {
+async fn list(global: &GlobalArgs, filter: &FindingFilterArgs, limit: u32) -> anyhow::Result<Exit> {
     let mut query = query(filter);
     query.push(("limit", limit.to_string()));
-    let list: BacklogList = Client::new(global)?.get(&["backlog"], &query).await?;
+    let list: BacklogList = ApiClient::new(global)?.get(&["backlog"], &query).await?;
     let now = clock::now();
-    output::answer(global.output, &list, || {
+    output::print_value(global.output, &list, || {
         let columns = ["ID", "GOAL", "SUBJECT", "REPAIR", "STATE", "PRIO", "AGE", "WAITS FOR"];
         output::table(&columns, list.findings.iter().map(|row| cells(row, now)))
     })?;
     if list.more {
-        eprintln!("there are more; --limit shows more of them");
+        eprintln!("more findings exist; raise --limit to show them");
     }
     if list.findings.is_empty() {
-        let any = query.len() > 1;
-        let none = if any { "nothing that needs a repair is like that" } else { "nothing needs a repair" };
-        eprintln!("{}", list.note.as_deref().unwrap_or(none));
+        let has_filter = query.len() > 1;
+        let empty_message = if has_filter { "no finding in the backlog matches the filter" } else { "the backlog is empty" };
+        eprintln!("{}", list.note.as_deref().unwrap_or(empty_message));
     }
     Ok(Exit::Done)
 }
 
-async fn show(global: &Global, id: i64) -> anyhow::Result<Exit> {
-    let story: FindingStory = Client::new(global)?.get(&["backlog", &id.to_string()], &[]).await?;
-    output::answer(global.output, &story, || super::story::told(&story))?;
+async fn show(global: &GlobalArgs, id: i64) -> anyhow::Result<Exit> {
+    let timeline: FindingDetails = ApiClient::new(global)?.get(&["backlog", &id.to_string()], &[]).await?;
+    output::print_value(global.output, &timeline, || super::timeline::render(&timeline))?;
     Ok(Exit::Done)
 }
 
-/// Does a verb to the findings that were chosen, and to no other.
-async fn act(global: &Global, verb: &str, choice: Choice, what: Chosen) -> anyhow::Result<Exit> {
-    let client = Client::new(global)?;
+/// Applies an action to exactly the selected findings.
+async fn apply_action(global: &GlobalArgs, action: &str, choice: FindingSelectionArgs, template: BulkActionRequest) -> anyhow::Result<Exit> {
+    let client = ApiClient::new(global)?;
     let reason = choice.change.reason.clone();
-    let reason = reason.ok_or_else(|| Failure::without_reason(format!("a {verb} needs a --reason")))?;
+    let reason = reason.ok_or_else(|| CliError::missing_reason(format!("{action} requires --reason")))?;
     let filter = query(&choice.filter);
     if choice.ids.is_empty() && filter.is_empty() {
-        return Err(Failure::usage(format!(
-            "say which findings to {verb}: numbers, or --goal, --fileserver, --state"
+        return Err(CliError::usage(format!(
+            "select the findings to {action} by ID, or with --goal, --fileserver or --state"
         ))
         .into());
     }
-    let named = !choice.ids.is_empty();
-    let ids = if named { choice.ids.clone() } else { snapshot(&client, &filter).await? };
-    let many = number(i64::try_from(ids.len()).unwrap_or(i64::MAX));
+    let has_ids = !choice.ids.is_empty();
+    let ids = if has_ids { choice.ids.clone() } else { snapshot(&client, &filter).await? };
+    let count = format_number(i64::try_from(ids.len()).unwrap_or(i64::MAX));
     if choice.change.dry_run || ids.is_empty() {
-        let message = format!("{}; nothing was done", matching(ids.len()));
-        let changed = Changed { message, changed: false };
-        output::answer(global.output, &changed, || changed.message.clone())?;
+        let message = format!("{}; nothing was changed", format_match_count(ids.len()));
+        let changed = ChangeResponse { message, changed: false };
+        output::print_value(global.output, &changed, || changed.message.clone())?;
         return Ok(Exit::Done);
     }
-    if !(choice.yes || named && ids.len() == 1) {
-        confirm(verb, ids.len())?;
+    if !(choice.yes || has_ids && ids.len() == 1) {
+        confirm(action, ids.len())?;
     }
-    let words: Vec<String> = filter.iter().map(|(key, value)| format!("{key}={value}")).collect();
-    let progress = progress(verb, ids.len());
-    let mut moved = 0;
-    for some in ids.chunks(AT_ONCE) {
-        let ask =
-            Chosen { ids: some.to_vec(), reason: reason.clone(), filter: words.join(" "), ..what.clone() };
-        let one: anyhow::Result<Moved> = client.post(&["backlog", verb], &ask).await;
-        if one.is_err() && moved > 0 {
+    let filter_terms: Vec<String> = filter.iter().map(|(key, value)| format!("{key}={value}")).collect();
+    let progress = progress(action, ids.len());
+    let mut updated = 0;
+    for batch in ids.chunks(BATCH_SIZE) {
+        let request =
+            BulkActionRequest { ids: batch.to_vec(), reason: reason.clone(), filter: filter_terms.join(" "), ..template.clone() };
+        let result: anyhow::Result<BulkActionResponse> = client.post(&["backlog", action], &request).await;
+        if result.is_err() && updated > 0 {
             progress.finish_and_clear();
             eprintln!(
-                "{verb}: {} done, then it broke off; ask again for the rest",
-                counted(moved, "finding")
+                "{action}: failed after {}; run the command again for the rest",
+                counted(updated, "finding")
             );
         }
-        moved += one?.moved;
-        progress.inc(some.len() as u64);
+        updated += result?.moved;
+        progress.inc(batch.len() as u64);
     }
     progress.finish_and_clear();
-    let done = number(i64::try_from(moved).unwrap_or(i64::MAX));
+    let done = format_number(i64::try_from(updated).unwrap_or(i64::MAX));
     let message =
-        format!("{verb}: {done} of {many} findings; the others were in a state that it does not apply to");
-    let message = if done == many { format!("{verb}: {}", counted(moved, "finding")) } else { message };
-    let changed = Changed { message, changed: moved > 0 };
-    output::answer(global.output, &changed, || changed.message.clone())?;
+        format!("{action}: {done} of {count} findings; the others were not in an applicable state");
+    let message = if done == count { format!("{action}: {}", counted(updated, "finding")) } else { message };
+    let changed = ChangeResponse { message, changed: updated > 0 };
+    output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }
 
-/// The numbers of all findings that a filter matches now.
-async fn snapshot(client: &Client, filter: &[(&'static str, String)]) -> anyhow::Result<Vec<i64>> {
+/// Returns the IDs of all findings that currently match the filter.
+async fn snapshot(client: &ApiClient, filter: &[(&'static str, String)]) -> anyhow::Result<Vec<i64>> {
     let (mut ids, mut after) = (Vec::new(), 0);
     loop {
         let mut query = filter.to_vec();
@@ -137,9 +138,9 @@ async fn snapshot(client: &Client, filter: &[(&'static str, String)]) -> anyhow:
     }
 }
 
-/// How far a verb is, on a terminal; a pipe is told the end alone.
-fn progress(verb: &str, many: usize) -> ProgressBar {
-    let bar = ProgressBar::new(many as u64).with_prefix(verb.to_owned());
+/// Creates a progress bar, which is drawn only on a terminal.
+fn progress(action: &str, count: usize) -> ProgressBar {
+    let bar = ProgressBar::new(count as u64).with_prefix(action.to_owned());
     if let Ok(style) =
         ProgressStyle::with_template("{prefix} {bar:24} {human_pos} of {human_len}, {eta} left")
     {
@@ -149,24 +150,24 @@ fn progress(verb: &str, many: usize) -> ProgressBar {
     bar
 }
 
-/// `1 finding matches`, `2 findings match`.
-fn matching(many: usize) -> String {
-    format!("{} match{}", counted(many as u64, "finding"), if many == 1 { "es" } else { "" })
+/// Formats `1 finding matches` or `2 findings match`.
+fn format_match_count(count: usize) -> String {
+    format!("{} match{}", counted(count as u64, "finding"), if count == 1 { "es" } else { "" })
 }
 
-/// Asks for the number of findings, typed.
-fn confirm(verb: &str, many: usize) -> Result<(), Failure> {
+/// Prompts the user to confirm by typing the number of findings.
+fn confirm(action: &str, count: usize) -> Result<(), CliError> {
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("{}; --yes says that all of them are meant", matching(many))));
+        return Err(CliError::usage(format!("{}; pass --yes to confirm", format_match_count(count))));
     }
-    eprint!("{}. Type {many} to {verb} them: ", matching(many));
+    eprint!("{}. Type {count} to {action} them: ", format_match_count(count));
     let _ = std::io::stderr().flush();
     let mut line = String::new();
     let _ = std::io::stdin().read_line(&mut line);
-    if line.trim() == many.to_string() {
+    if line.trim() == count.to_string() {
         Ok(())
     } else {
-        Err(Failure::usage("not confirmed; nothing was done"))
+        Err(CliError::usage("not confirmed; nothing was changed"))
     }
 }
 
@@ -178,7 +179,7 @@ fn cells(row: &BacklogRow, now: Millis) -> Vec<String> {
         row.repair.clone().unwrap_or_default(),
         row.state.to_string(),
         row.priority.to_string(),
-        age(now - row.opened_at),
+        format_duration(now - row.opened_at),
         remedy::waits_for(row),
     ]
 }

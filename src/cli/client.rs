@@ -1,14 +1,14 @@
-//! The API, as the commands ask it.
+//! API client used by the commands.
 
-mod call;
+mod transport;
 
-use super::args::Global;
-use super::failure::{Exit, Failure};
+use super::args::GlobalArgs;
+use super::failure::{Exit, CliError};
 use super::settings;
-use crate::http::problem::Problem;
+use crate::http::error::ApiError;
 use axum::body::Body;
 use axum::http::{Method, Request, header};
-use call::{CallError, Caller};
+use transport::{TransportError, ApiTransport};
 use reqwest::Url;
 use rustix::fs::{FlockOperation, flock};
 use serde::de::DeserializeOwned;
@@ -17,108 +17,110 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// Longest that a body may take with its answer: a repository of many gigabytes.
-const STREAMING: Duration = Duration::from_hours(12);
-/// Longest wait for an answer.
-const PATIENCE: Duration = Duration::from_mins(1);
-/// Longest wait for what goals return: two versions of one may each take its timeout, and the answer says which did.
-const LOOKING: Duration = Duration::from_mins(30);
+/// Timeout for an upload and its response. A repository can be many gigabytes.
+const UPLOAD_TIMEOUT: Duration = Duration::from_hours(12);
+/// Default request timeout.
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(1);
+/// Timeout for requests that run goal queries. Two versions of a goal may each reach their own
+/// timeout, and the response reports which did.
+const GOAL_QUERY_TIMEOUT: Duration = Duration::from_mins(30);
 
-/// What `trued up` writes into its data directory for the commands.
+/// Contents of `up.json`, which `trued up` writes to its data directory so that other commands can
+/// find the API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct UpFile {
-    /// Address of the API.
+    /// API URL.
     pub url: String,
-    /// The process.
+    /// Process ID of `trued up`.
     pub pid: u32,
 }
 
 impl UpFile {
-    /// Where it is below a data directory.
+    /// Returns the file's path in a data directory.
     #[must_use]
     pub fn path(data: &Path) -> PathBuf {
         data.join("up.json")
     }
 }
 
-/// A client of one API.
+/// HTTP client for the trued API.
 #[derive(Debug, Clone)]
-pub struct Client {
-    caller: Caller,
+pub struct ApiClient {
+    transport: ApiTransport,
     base: Url,
     token: Option<String>,
-    patience: Duration,
+    timeout: Duration,
 }
 
-/// The variable that holds a token.
-const TOKEN: &str = "TRUED_TOKEN";
+/// Environment variable that contains the API token.
+const TOKEN_ENV_VAR: &str = "TRUED_TOKEN";
 
-impl Client {
-    /// The API that `--url` or the data directory names.
+impl ApiClient {
+    /// Creates a client for the API given by `--url` or the data directory.
     ///
     /// # Errors
-    /// When neither does, or the configuration that is named cannot be read.
-    pub fn new(global: &Global) -> anyhow::Result<Self> {
+    /// Fails if neither provides a URL, or if the `--config` file cannot be read.
+    pub fn new(global: &GlobalArgs) -> anyhow::Result<Self> {
         if global.config.is_some() {
-            // Nothing of it is used here: one that is named and is no good is told all the same.
+            // The configuration is unused here, but an invalid `--config` file is still reported.
             settings::layers(global)?;
         }
         let text = match &global.url {
             Some(url) => url.clone(),
-            None => from_data(&global.data)?,
+            None => url_from_data_directory(&global.data)?,
         };
-        let no_address = || {
-            let failure = Failure::usage(format!("{text:?} is not an address such as http://127.0.0.1:7080"));
-            if text.contains("://") { failure } else { failure.hint(format!("http://{text} may be meant")) }
+        let invalid_url = || {
+            let failure = CliError::usage(format!("{text:?} is not a URL such as http://127.0.0.1:7080"));
+            if text.contains("://") { failure } else { failure.hint(format!("did you mean http://{text}?")) }
         };
-        let mut base: Url = text.parse().map_err(|_| no_address())?;
+        let mut base: Url = text.parse().map_err(|_| invalid_url())?;
         if !matches!(base.scheme(), "http" | "https") {
-            return Err(no_address().into());
+            return Err(invalid_url().into());
         }
         base.set_path("/api/v1/");
-        let caller = Caller::new(&base)?;
-        Ok(Self { caller, base, token: token(global)?, patience: PATIENCE })
+        let transport = ApiTransport::new(&base)?;
+        Ok(Self { transport, base, token: token(global)?, timeout: REQUEST_TIMEOUT })
     }
 
-    /// The same for questions that evaluate goals.
+    /// Uses the longer timeout for requests that run goal queries.
     #[must_use]
-    pub fn for_goals(self) -> Self {
-        Self { patience: LOOKING, ..self }
+    pub fn with_goal_timeout(self) -> Self {
+        Self { timeout: GOAL_QUERY_TIMEOUT, ..self }
     }
 
-    /// Asks: path parts are escaped, a query may follow.
+    /// Sends a GET request. Path segments are escaped.
     ///
     /// # Errors
-    /// When nobody answers, or the answer is no.
+    /// Fails if the API is unreachable or rejects the request.
     pub async fn get<T: DeserializeOwned>(
         &self,
         path: &[&str],
         query: &[(&str, String)],
     ) -> anyhow::Result<T> {
-        self.send(Method::GET, self.address(path, query)?, Content::none(self.patience)).await
+        self.send(Method::GET, self.endpoint_url(path, query)?, RequestBody::empty(self.timeout)).await
     }
 
-    /// Asks for a change.
+    /// Sends a POST request with a JSON body.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// See [`ApiClient::get`].
     pub async fn post<T: DeserializeOwned>(&self, path: &[&str], body: &impl Serialize) -> anyhow::Result<T> {
-        self.send(Method::POST, self.address(path, &[])?, Content::json(body, self.patience)?).await
+        self.send(Method::POST, self.endpoint_url(path, &[])?, RequestBody::json(body, self.timeout)?).await
     }
 
-    /// Asks for a setting.
+    /// Sends a PUT request with a JSON body.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// See [`ApiClient::get`].
     pub async fn put<T: DeserializeOwned>(&self, path: &[&str], body: &impl Serialize) -> anyhow::Result<T> {
-        self.send(Method::PUT, self.address(path, &[])?, Content::json(body, self.patience)?).await
+        self.send(Method::PUT, self.endpoint_url(path, &[])?, RequestBody::json(body, self.timeout)?).await
     }
 
-    /// Streams bytes and asks about them.
+    /// Sends a POST request with a binary body.
     ///
     /// # Errors
-    /// As [`Client::get`].
-    pub async fn ask_about<T: DeserializeOwned>(
+    /// See [`ApiClient::get`].
+    pub async fn post_bytes<T: DeserializeOwned>(
         &self,
         path: &[&str],
         query: &[(&str, String)],
@@ -127,24 +129,24 @@ impl Client {
         self.stream(path, query, bytes.into()).await
     }
 
-    /// The same with a body that comes bit by bit.
+    /// Sends a POST request with a streamed binary body.
     ///
     /// # Errors
-    /// As [`Client::get`].
+    /// See [`ApiClient::get`].
     pub async fn stream<T: DeserializeOwned>(
         &self,
         path: &[&str],
         query: &[(&str, String)],
         bytes: Body,
     ) -> anyhow::Result<T> {
-        let content = Content { kind: "application/octet-stream", body: bytes, patience: STREAMING };
-        self.send(Method::POST, self.address(path, query)?, content).await
+        let content = RequestBody { content_type: "application/octet-stream", body: bytes, timeout: UPLOAD_TIMEOUT };
+        self.send(Method::POST, self.endpoint_url(path, query)?, content).await
     }
 
-    fn address(&self, path: &[&str], query: &[(&str, String)]) -> anyhow::Result<Url> {
+    fn endpoint_url(&self, path: &[&str], query: &[(&str, String)]) -> anyhow::Result<Url> {
         let mut url = self.base.clone();
         url.path_segments_mut()
-            .map_err(|()| Failure::usage("the address has no path"))?
+            .map_err(|()| CliError::usage("the API URL cannot have a path"))?
             .pop_if_empty()
             .extend(path);
         if !query.is_empty() {
@@ -157,30 +159,30 @@ impl Client {
         &self,
         method: Method,
         url: Url,
-        content: Content,
+        content: RequestBody,
     ) -> anyhow::Result<T> {
         let path =
             url.query().map_or_else(|| url.path().to_owned(), |query| format!("{}?{query}", url.path()));
-        let mut request = Request::builder().method(method).uri(path).header(header::HOST, self.at());
-        if !content.kind.is_empty() {
-            request = request.header(header::CONTENT_TYPE, content.kind);
+        let mut request = Request::builder().method(method).uri(path).header(header::HOST, self.authority());
+        if !content.content_type.is_empty() {
+            request = request.header(header::CONTENT_TYPE, content.content_type);
         }
         if let Some(token) = &self.token {
             request = request.header(header::AUTHORIZATION, format!("Bearer {token}"));
         }
         let request = request.body(content.body)?;
-        let answer = self.caller.call(request, content.patience).await;
-        let answer = answer.map_err(|error| self.silent(&error, content.patience))?;
-        let (status, bytes) = (answer.status(), answer.into_body());
+        let response = self.transport.call(request, content.timeout).await;
+        let response = response.map_err(|error| self.transport_failure(&error, content.timeout))?;
+        let (status, bytes) = (response.status(), response.into_body());
         if status.is_success() {
             return serde_json::from_slice(&bytes).map_err(|error| {
-                Failure::new(Exit::Failed, format!("{} answered what cannot be read: {error}", self.base))
+                CliError::new(Exit::Failed, format!("cannot parse the response from {}: {error}", self.base))
                     .into()
             });
         }
-        Err(match serde_json::from_slice::<Problem>(&bytes) {
+        Err(match serde_json::from_slice::<ApiError>(&bytes) {
             Ok(problem) => failure(problem),
-            Err(_) => Failure::new(
+            Err(_) => CliError::new(
                 Exit::Failed,
                 format!("{}: {status}: {}", self.base, String::from_utf8_lossy(&bytes).trim()),
             ),
@@ -188,167 +190,168 @@ impl Client {
         .into())
     }
 
-    /// Host and port.
-    fn at(&self) -> String {
+    /// Returns `host:port`.
+    fn authority(&self) -> String {
         let (host, port) = (self.base.host_str().unwrap_or_default(), self.base.port_or_known_default());
         format!("{host}:{}", port.unwrap_or_default())
     }
 
-    fn silent(&self, error: &CallError, patience: Duration) -> Failure {
-        let at = self.at();
-        if matches!(error, CallError::TimedOut) {
-            return Failure::new(Exit::TimedOut, format!("{at} did not answer within {patience:?}"));
+    fn transport_failure(&self, error: &TransportError, timeout: Duration) -> CliError {
+        let authority = self.authority();
+        if matches!(error, TransportError::TimedOut) {
+            return CliError::new(Exit::TimedOut, format!("{authority} did not respond within {timeout:?}"));
         }
-        let failure = Failure::new(Exit::Unreachable, format!("nobody answers at {at}: {error}"));
+        let failure = CliError::new(Exit::Unreachable, format!("cannot reach the API at {authority}: {error}"));
         if error.to_string().contains("certificate") {
             return failure
-                .hint("SSL_CERT_FILE names a file with the authority that its certificate is from");
+                .hint("set SSL_CERT_FILE to the CA certificate that signed the server's certificate");
         }
         failure
-            .hint("does `trued up` (or `trued serve`) run? another address is given with --url or TRUED_URL")
+            .hint("is `trued up` (or `trued serve`) running? use --url or TRUED_URL for another address")
     }
 }
 
-/// What goes out with a request.
-struct Content {
-    kind: &'static str,
+/// A request body with its content type and timeout.
+struct RequestBody {
+    content_type: &'static str,
     body: Body,
-    patience: Duration,
+    timeout: Duration,
 }
 
-impl Content {
-    fn none(patience: Duration) -> Self {
-        Self { kind: "", body: Body::empty(), patience }
+impl RequestBody {
+    fn empty(timeout: Duration) -> Self {
+        Self { content_type: "", body: Body::empty(), timeout }
     }
 
-    fn json(body: &impl Serialize, patience: Duration) -> anyhow::Result<Self> {
-        Ok(Self { kind: "application/json", body: serde_json::to_vec(body)?.into(), patience })
+    fn json(body: &impl Serialize, timeout: Duration) -> anyhow::Result<Self> {
+        Ok(Self { content_type: "application/json", body: serde_json::to_vec(body)?.into(), timeout })
     }
 }
 
-/// The token to ask with: a file's, else the environment's. None: whoever sits at the API's machine may need none.
-fn token(global: &Global) -> anyhow::Result<Option<String>> {
-    let (text, given) = match &global.token_file {
+/// Reads the token from `--token-file` or the environment. Returns `None` if there is none, since
+/// local clients may not need one.
+fn token(global: &GlobalArgs) -> anyhow::Result<Option<String>> {
+    let (text, source) = match &global.token_file {
         Some(path) => {
             let text = std::fs::read_to_string(path);
-            let unread =
-                |error| Failure::usage(format!("cannot read the token in {}: {error}", path.display()));
-            (text.map_err(unread)?, path.display().to_string())
+            let read_error =
+                |error| CliError::usage(format!("cannot read the token file {}: {error}", path.display()));
+            (text.map_err(read_error)?, path.display().to_string())
         }
-        None => (std::env::var(TOKEN).unwrap_or_default(), TOKEN.to_owned()),
+        None => (std::env::var(TOKEN_ENV_VAR).unwrap_or_default(), TOKEN_ENV_VAR.to_owned()),
     };
     let token = text.trim();
-    let plain = token.bytes().all(|byte| byte.is_ascii_graphic());
-    if plain && (global.token_file.is_none() || !token.is_empty()) {
+    let is_printable = token.bytes().all(|byte| byte.is_ascii_graphic());
+    if is_printable && (global.token_file.is_none() || !token.is_empty()) {
         return Ok((!token.is_empty()).then(|| token.to_owned()));
     }
-    Err(Failure::usage(format!("{given} holds no token")).hint("`trued token create` makes one").into())
+    Err(CliError::usage(format!("{source} does not contain a valid token")).hint("create one with `trued token create`").into())
 }
 
-fn from_data(data: &Path) -> anyhow::Result<String> {
+fn url_from_data_directory(data: &Path) -> anyhow::Result<String> {
     let path = UpFile::path(data);
     let Ok(text) = std::fs::read_to_string(&path) else {
-        let why = if data.is_dir() { "" } else { ": there is no such directory" };
-        let hint = match above(data) {
-            _ if UpFile::path(Path::new("")).is_file() => "this directory is one: say --data .".to_owned(),
-            Some(found) => format!("{} is a data directory: name it with --data, or run this beside it", found.display()),
-            None => "run it in the directory that holds `trued-data`, name that of a `trued up` with --data, or an API with \
-                     --url; `trued up` starts a fleet"
+        let detail = if data.is_dir() { "" } else { ": no such directory" };
+        let hint = match ancestor_data_directory(data) {
+            _ if UpFile::path(Path::new("")).is_file() => "the current directory is a data directory: pass --data .".to_owned(),
+            Some(found) => format!("found a data directory at {}: pass it with --data, or run this command in its parent", found.display()),
+            None => "run this command in the directory that contains `trued-data`, or pass --data or --url; start a fleet with `trued up`"
                 .to_owned(),
         };
-        return Err(Failure::new(Exit::Unreachable, format!("nothing runs in {}{why}", data.display()))
+        return Err(CliError::new(Exit::Unreachable, format!("no fleet is running in {}{detail}", data.display()))
             .hint(hint)
             .into());
     };
     let file: UpFile = serde_json::from_str(&text)
-        .map_err(|error| Failure::new(Exit::Failed, format!("{}: {error}", path.display())))?;
-    if is_left(data) {
-        let message = format!("nothing runs in {}: the `trued up` that did was killed", data.display());
-        return Err(Failure::new(Exit::Unreachable, message)
-            .hint("`trued up` goes on with what is there")
+        .map_err(|error| CliError::new(Exit::Failed, format!("{}: {error}", path.display())))?;
+    if is_stale_up_file(data) {
+        let message = format!("no fleet is running in {}: its `trued up` was killed", data.display());
+        return Err(CliError::new(Exit::Unreachable, message)
+            .hint("run `trued up` to resume with the existing data")
             .into());
     }
     Ok(file.url)
 }
 
-/// Whether the address is that of a `trued up` that ended without taking it back: another fleet may answer there by now.
-fn is_left(data: &Path) -> bool {
-    // Whoever finds no lock, or may not read it, asks there.
+/// Whether `up.json` was left by a `trued up` that has died. Another fleet may be using its address
+/// by now.
+fn is_stale_up_file(data: &Path) -> bool {
+    // If the lock file is missing or unreadable, try the address anyway.
     let Ok(lock) = File::open(data.join("lock")) else { return false };
     flock(&lock, FlockOperation::NonBlockingLockShared).is_ok()
 }
 
-/// The data directory of this name beside or above the directory that somebody works in.
-fn above(data: &Path) -> Option<PathBuf> {
-    let here = std::env::current_dir().ok().filter(|_| data.is_relative())?;
+/// Searches the ancestors of the working directory for a data directory with this name.
+fn ancestor_data_directory(data: &Path) -> Option<PathBuf> {
+    let cwd = std::env::current_dir().ok().filter(|_| data.is_relative())?;
     let name = data.file_name()?;
-    here.ancestors().skip(1).map(|above| above.join(name)).find(|path| UpFile::path(path).is_file())
+    cwd.ancestors().skip(1).map(|ancestor_data_directory| ancestor_data_directory.join(name)).find(|path| UpFile::path(path).is_file())
 }
 
-fn failure(problem: Problem) -> Failure {
+fn failure(problem: ApiError) -> CliError {
     let exit = match problem.code.as_str() {
         "bad-request" | "not-found" | "unauthorized" | "forbidden" => Exit::Usage,
         "unsafe" => Exit::Unsafe,
         "unavailable" => Exit::Unreachable,
         _ => Exit::Failed,
     };
-    Failure { exit, message: problem.message, hint: problem.hint }
+    CliError { exit, message: problem.message, hint: problem.hint }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::args::{Log, Output};
-    use super::super::failure::exit_of;
+    use super::super::args::{LogFormatArg, OutputFormat};
+    use super::super::failure::exit_code_of;
     use super::*;
 
-    fn global(url: Option<&str>, data: &Path) -> Global {
-        Global {
+    fn global(url: Option<&str>, data: &Path) -> GlobalArgs {
+        GlobalArgs {
             url: url.map(ToOwned::to_owned),
             token_file: None,
             data: data.to_owned(),
-            output: Output::Table,
-            log_format: Log::Text,
+            output: OutputFormat::Table,
+            log_format: LogFormatArg::Text,
             config: None,
         }
     }
 
     #[test]
-    fn names_with_slashes_are_one_part_of_the_path() {
-        let client = Client::new(&global(Some("http://127.0.0.1:1"), Path::new("."))).unwrap();
-        let url = client.address(&["repositories", "group/repo"], &[]).unwrap();
+    fn escapes_slashes_in_path_segments() {
+        let client = ApiClient::new(&global(Some("http://127.0.0.1:1"), Path::new("."))).unwrap();
+        let url = client.endpoint_url(&["repositories", "group/repo"], &[]).unwrap();
         assert_eq!(url.as_str(), "http://127.0.0.1:1/api/v1/repositories/group%2Frepo");
     }
 
     #[test]
-    fn two_versions_of_a_goal_may_each_take_longer_than_other_answers() {
-        let client = Client::new(&global(Some("http://127.0.0.1:1"), Path::new("."))).unwrap();
-        assert_eq!(client.patience, PATIENCE);
-        assert!(client.for_goals().patience > 2 * PATIENCE);
+    fn goal_queries_use_a_longer_timeout() {
+        let client = ApiClient::new(&global(Some("http://127.0.0.1:1"), Path::new("."))).unwrap();
+        assert_eq!(client.timeout, REQUEST_TIMEOUT);
+        assert!(client.with_goal_timeout().timeout > 2 * REQUEST_TIMEOUT);
     }
 
     #[test]
-    fn an_address_that_a_killed_one_left_leads_to_nobody() {
+    fn rejects_up_file_of_killed_process() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
         std::fs::write(UpFile::path(data), r#"{"url":"http://127.0.0.1:1","pid":1}"#).unwrap();
-        assert_eq!(from_data(data).unwrap(), "http://127.0.0.1:1");
+        assert_eq!(url_from_data_directory(data).unwrap(), "http://127.0.0.1:1");
         let lock = File::create(data.join("lock")).unwrap();
-        let error = from_data(data).unwrap_err();
-        assert_eq!(exit_of(&error), Exit::Unreachable);
-        assert!(error.to_string().ends_with("the `trued up` that did was killed"), "{error}");
+        let error = url_from_data_directory(data).unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Unreachable);
+        assert!(error.to_string().ends_with("its `trued up` was killed"), "{error}");
         flock(&lock, FlockOperation::LockExclusive).unwrap();
-        assert_eq!(from_data(data).unwrap(), "http://127.0.0.1:1");
+        assert_eq!(url_from_data_directory(data).unwrap(), "http://127.0.0.1:1");
     }
 
     #[tokio::test]
-    async fn nobody_there_is_exit_code_5_and_a_wrong_address_2() {
+    async fn unreachable_api_exits_5_and_invalid_url_exits_2() {
         let directory = tempfile::tempdir().unwrap();
-        let error = Client::new(&global(None, directory.path())).unwrap_err();
-        assert_eq!(exit_of(&error), Exit::Unreachable);
-        let client = Client::new(&global(Some("http://127.0.0.1:1"), directory.path())).unwrap();
+        let error = ApiClient::new(&global(None, directory.path())).unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Unreachable);
+        let client = ApiClient::new(&global(Some("http://127.0.0.1:1"), directory.path())).unwrap();
         let error = client.get::<serde_json::Value>(&["status"], &[]).await.unwrap_err();
-        assert_eq!(exit_of(&error), Exit::Unreachable);
-        let error = Client::new(&global(Some("ftp://x"), directory.path())).unwrap_err();
-        assert_eq!(exit_of(&error), Exit::Usage);
+        assert_eq!(exit_code_of(&error), Exit::Unreachable);
+        let error = ApiClient::new(&global(Some("ftp://x"), directory.path())).unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Usage);
     }
 }

@@ -1,25 +1,25 @@
-//! Asking before something dangerous: the name is typed back, or `--yes` says so.
+//! Confirmation prompt for dangerous operations.
 
-use super::failure::Failure;
+use super::failure::CliError;
 use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
-/// Goes on only if a person types the name, or said `--yes`.
+/// Requires the user to type `name`, unless `--yes` was given.
 ///
 /// # Errors
-/// When neither happened.
-pub fn confirmed(name: &str, what: &str, yes: bool) -> Result<(), Failure> {
+/// Fails if the operation was not confirmed.
+pub fn confirm_by_name(name: &str, consequence: &str, yes: bool) -> Result<(), CliError> {
     if yes {
         return Ok(());
     }
     if !std::io::stdin().is_terminal() {
-        return Err(Failure::usage(format!("{name}: {what}; confirm with --yes")));
+        return Err(CliError::usage(format!("{name}: {consequence}; confirm with --yes")));
     }
-    eprint!("{name}: {what}\ntype its name to go on: ");
+    eprint!("{name}: {consequence}\ntype the name to continue: ");
     let _ = std::io::stderr().flush();
     let mut typed = String::new();
     let read = std::io::stdin().lock().read_line(&mut typed);
     if read.is_ok() && typed.trim() == name {
         return Ok(());
     }
-    Err(Failure::usage(format!("{:?} is not {name}: nothing was changed", typed.trim())))
+    Err(CliError::usage(format!("{:?} does not match {name}; nothing was changed", typed.trim())))
 }

@@ -1,19 +1,20 @@
-//! `trued goal`: lists, one, what one returns now, a look again; a check, trying a change and steering are beside.
+//! `trued goal`: implements `list`, `show`, `run`, `evaluate` and `approve`. The other subcommands
+//! are in submodules.
 
-use super::args::{Change, Global, GoalCommand, GoalVerb, Output};
-use super::client::Client;
-use super::copied::command;
-use super::failure::{Exit, Failure};
-use super::output::{self, age, cut, moment, moment_or_dash};
+use super::args::{ChangeArgs, GlobalArgs, GoalCommand, GoalSubcommand, OutputFormat};
+use super::client::ApiClient;
+use super::command_hint::command;
+use super::failure::{Exit, CliError};
+use super::output::{self, format_duration, truncate, format_timestamp, format_optional_timestamp};
 use crate::clock;
 use crate::config::value;
-use crate::http::shapes::{
-    Approve, Asked, Changed, EvaluateGoals, GoalList, GoalListed, GoalRow, GoalRun, OtherVersion, PauseGoal,
-    SettingShown, Status,
+use crate::http::types::{
+    ApproveRequest, EvaluateGoalsResponse, ChangeResponse, EvaluateGoalsRequest, GoalList, GoalDetails, GoalSummary, GoalRun, RunningVersion, PauseGoalRequest,
+    OverrideDetails, FleetStatus,
 };
 use crate::model::Millis;
-use crate::model::amount::plural;
-use crate::model::finding::{Exception, Hints, ONCE, Subject};
+use crate::model::humanize::pluralize;
+use crate::model::finding::{Violation, PlanHints, DUPLICATE_SUBJECT_HINT, Subject};
 use crate::model::goal::{GoalState, Severity};
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -23,214 +24,215 @@ mod check;
 pub(super) mod files;
 mod fixtures;
 mod new;
-pub(super) mod steering;
-mod trial;
+pub(super) mod overrides;
+mod inspect;
 
-/// Characters of an error that a list has room for.
+/// Maximum width of an error in the goal table, in characters.
 const ERROR_WIDTH: usize = 72;
 
-/// Characters of a digest that tell two texts apart.
+/// Number of digest characters shown to identify a version.
 const DIGEST_WIDTH: usize = 12;
 
-/// Time between two looks at whether an evaluation has ended.
-const LOOK_AGAIN: Duration = Duration::from_millis(200);
+/// Interval between checks for whether an evaluation has finished.
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// Runs it.
+/// Runs `trued goal`.
 ///
 /// # Errors
-/// When nobody answers, or the answer is no.
-pub async fn run(global: &Global, ask: GoalCommand) -> anyhow::Result<Exit> {
-    files::refuse_paths(&ask.verb)?;
-    match ask.verb {
-        GoalVerb::List => list(global).await,
-        GoalVerb::Show { name } => show(global, &name).await,
-        GoalVerb::Check { lint_rules: true, .. } => check::rules(global),
-        GoalVerb::Check { files, database_url, .. } => check::run(global, &files, database_url).await,
-        GoalVerb::New { name, said } => new::run(global, &name, &said).await,
-        GoalVerb::Run { name, limit } => run_one(global, &name, limit).await,
-        GoalVerb::Approve { name, brake, change } => approve(global, name, brake, change).await,
-        GoalVerb::Evaluate { names, wait } => evaluate(global, &names, &wait).await,
-        GoalVerb::Diff { file, limit } => trial::diff(global, &file, limit).await,
-        GoalVerb::Explain { name } => trial::explain(global, &name).await,
-        GoalVerb::History { name, limit } => trial::history(global, &name, limit).await,
-        GoalVerb::Test { goals, postgres } => fixtures::run(global, &goals, postgres.as_deref()).await,
-        GoalVerb::Pause { name, until, length, reason, dry_run } => {
-            let (until, for_ms) = steering::end(until.as_deref(), length.as_deref())?;
-            steering::pause(global, &name, PauseGoal { until, for_ms, reason, dry_run }).await
+/// Fails if the API is unreachable or rejects the request.
+pub async fn run(global: &GlobalArgs, args: GoalCommand) -> anyhow::Result<Exit> {
+    files::validate_goal_names(&args.verb)?;
+    match args.verb {
+        GoalSubcommand::List => list(global).await,
+        GoalSubcommand::Show { name } => show(global, &name).await,
+        GoalSubcommand::Check { lint_rules: true, .. } => check::rules(global),
+        GoalSubcommand::Check { files, database_url, .. } => check::run(global, &files, database_url).await,
+        GoalSubcommand::New { name, spec: definition } => new::run(global, &name, &definition).await,
+        GoalSubcommand::Run { name, limit } => run_query(global, &name, limit).await,
+        GoalSubcommand::Approve { name, breaker, change } => approve(global, name, breaker, change).await,
+        GoalSubcommand::Evaluate { names, wait } => evaluate(global, &names, &wait).await,
+        GoalSubcommand::Diff { file, limit } => inspect::diff(global, &file, limit).await,
+        GoalSubcommand::Explain { name } => inspect::explain(global, &name).await,
+        GoalSubcommand::History { name, limit } => inspect::history(global, &name, limit).await,
+        GoalSubcommand::Test { goals, postgres } => fixtures::run(global, &goals, postgres.as_deref()).await,
+        GoalSubcommand::Pause { name, until: deadline, length, reason, dry_run } => {
+            let (deadline, for_ms) = overrides::parse_end(deadline.as_deref(), length.as_deref())?;
+            overrides::pause(global, &name, PauseGoalRequest { until: deadline, for_ms, reason, dry_run }).await
         }
-        GoalVerb::Resume { name, change } => steering::resume(global, &name, change).await,
-        GoalVerb::Set { name, values, reason, dry_run } => {
-            steering::set(global, &name, values, reason, dry_run).await
+        GoalSubcommand::Resume { name, change } => overrides::resume(global, &name, change).await,
+        GoalSubcommand::Set { name, values, reason, dry_run } => {
+            overrides::set(global, &name, values, reason, dry_run).await
         }
     }
 }
 
-async fn list(global: &Global) -> anyhow::Result<Exit> {
-    let list: GoalList = Client::new(global)?.get(&["goals"], &[]).await?;
-    output::answer(global.output, &list, || table(list.goals.iter().map(|goal| &goal.row)))?;
+async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
+    let list: GoalList = ApiClient::new(global)?.get(&["goals"], &[]).await?;
+    output::print_value(global.output, &list, || table(list.goals.iter().map(|goal| &goal.row)))?;
     list.notes.iter().for_each(|note| eprintln!("note: {note}"));
     Ok(Exit::Done)
 }
 
-fn table<'a>(goals: impl Iterator<Item = &'a GoalRow>) -> String {
+fn table<'a>(goals: impl Iterator<Item = &'a GoalSummary>) -> String {
     let now = clock::now();
     let columns = ["GOAL", "STATE", "FINDINGS", "EVALUATED", "TOOK", "ERROR"];
-    let mut cut_short = false;
+    let mut truncated = false;
     let rows: Vec<_> = goals
         .map(|goal| {
             let error = goal.error.clone().unwrap_or_default();
-            let short = cut(&error, ERROR_WIDTH);
-            cut_short |= short != error;
+            let short = truncate(&error, ERROR_WIDTH);
+            truncated |= short != error;
             vec![
                 goal.name.clone(),
                 if goal.is_paused() { format!("{} (paused)", goal.state) } else { goal.state.to_string() },
-                counted(goal),
-                goal.evaluated_at.map_or("never".to_owned(), |at| format!("{} ago", age(now - at))),
-                goal.took_ms.map_or("-".to_owned(), |took| format!("{took} ms")),
+                format_finding_count(goal),
+                goal.evaluated_at.map_or("never".to_owned(), |at| format!("{} ago", format_duration(now - at))),
+                goal.duration_ms.map_or("-".to_owned(), |took| format!("{took} ms")),
                 short,
             ]
         })
         .collect();
-    let more = if cut_short { "\n…: trued goal show GOAL has the whole error" } else { "" };
+    let more = if truncated { "\n…: trued goal show GOAL prints the full error" } else { "" };
     output::table(&columns, rows) + more
 }
 
-/// `at least` where there may be more.
-fn counted(goal: &GoalRow) -> String {
-    if goal.at_least { format!("at least {}", goal.findings) } else { goal.findings.to_string() }
+/// Formats the number of findings, with `at least` if it is a lower bound.
+fn format_finding_count(goal: &GoalSummary) -> String {
+    if goal.is_lower_bound { format!("at least {}", goal.findings) } else { goal.findings.to_string() }
 }
 
-async fn show(global: &Global, name: &str) -> anyhow::Result<Exit> {
-    let goal: GoalListed = Client::new(global)?.get(&["goals", name], &[]).await?;
-    output::answer(global.output, &goal, || render(&goal, clock::now()))?;
+async fn show(global: &GlobalArgs, name: &str) -> anyhow::Result<Exit> {
+    let goal: GoalDetails = ApiClient::new(global)?.get(&["goals", name], &[]).await?;
+    output::print_value(global.output, &goal, || render(&goal, clock::now()))?;
     Ok(Exit::Done)
 }
 
-fn render(goal: &GoalListed, now: Millis) -> String {
+fn render(goal: &GoalDetails, now: Millis) -> String {
     let dash = || "-".to_owned();
-    // Of a file that could not be read, nothing is known: not even that it says nothing.
-    let unsaid = |usual: &str| if goal.row.no_version { dash() } else { usual.to_owned() };
-    let usual = goal.usual_schedule.as_ref();
-    let usual = usual.map_or_else(|| "the default".to_owned(), |usual| format!("{usual}, the default"));
+    // If the file could not be loaded, its settings are unknown, so do not show the defaults.
+    let default_or_dash = |default_value: &str| if goal.row.no_version { dash() } else { default_value.to_owned() };
+    let default_value = goal.default_schedule.as_ref();
+    let default_value = default_value.map_or_else(|| "the default".to_owned(), |default_value| format!("{default_value}, the default"));
     let mut lines = vec![
         format!("goal      {}", goal.row.name),
         format!("summary   {}", goal.summary.clone().unwrap_or_else(dash)),
         format!(
             "state     {}, {} {}",
             goal.row.state,
-            counted(&goal.row),
-            plural(goal.row.findings == 1, "finding")
+            format_finding_count(&goal.row),
+            pluralize(goal.row.findings == 1, "finding")
         ),
-        format!("evaluated {}", moment_or_dash(goal.row.evaluated_at, now)),
+        format!("evaluated {}", format_optional_timestamp(goal.row.evaluated_at, now)),
         format!("subject   {}", goal.subject.clone().unwrap_or_else(dash)),
-        format!("repair    {}", goal.repair.clone().unwrap_or_else(|| unsaid("none"))),
+        format!("repair    {}", goal.repair.clone().unwrap_or_else(|| default_or_dash("none"))),
         format!("severity  {}", goal.severity.map_or("-", Severity::as_str)),
-        format!("schedule  {}", goal.schedule.clone().unwrap_or_else(|| unsaid(&usual))),
+        format!("schedule  {}", goal.schedule.clone().unwrap_or_else(|| default_or_dash(&default_value))),
         format!("file      {}", goal.path.clone().unwrap_or_else(dash)),
     ];
-    lines.extend(goal.population.iter().map(|population| format!("looks at  {population}")));
-    lines.extend(goal.params.iter().map(|param| format!("param     {}", in_force(param, &goal.settings))));
-    lines.extend(goal.row.paused.iter().map(|pause| steering::paused(pause, now)));
-    for one in &goal.settings {
-        let error = one.error.as_ref().map_or(String::new(), |error| format!("; does nothing: {error}"));
-        lines.push(format!("set       {} = {} ({}){error}", one.name, one.value, one.origin));
+    lines.extend(goal.population.iter().map(|population| format!("covers    {population}")));
+    lines.extend(goal.params.iter().map(|param| format!("param     {}", format_effective_param(param, &goal.settings))));
+    lines.extend(goal.row.paused.iter().map(|pause| overrides::format_pause(pause, now)));
+    for setting in &goal.settings {
+        let error = setting.error.as_ref().map_or(String::new(), |error| format!("; ignored: {error}"));
+        lines.push(format!("override  {} = {} ({}){error}", setting.name, setting.value, setting.origin));
     }
-    // The file's error is told once, whether or not an evaluation has one too.
-    let GoalRow { error, file_error, .. } = &goal.row;
+    // Show the file error only once, even if the evaluation reports it too.
+    let GoalSummary { error, file_error, .. } = &goal.row;
     lines.extend(error.iter().map(|error| format!("ERROR     {error}")));
-    let of_file = file_error.iter().filter(|one| error.as_ref() != Some(*one));
-    lines.extend(of_file.map(|error| format!("ERROR     {error}")));
+    let file_errors = file_error.iter().filter(|setting| error.as_ref() != Some(*setting));
+    lines.extend(file_errors.map(|error| format!("ERROR     {error}")));
     lines.extend(goal.other_version.iter().map(|other| {
-        let told = [error, file_error].into_iter().flatten().any(|one| *one == other.why);
-        format!("RUNS      {}", other_version(other, !told, now))
+        let already_shown = [error, file_error].into_iter().flatten().any(|setting| *setting == other.reason);
+        format!("RUNS      {}", describe_version_mismatch(other, !already_shown, now))
     }));
     lines.extend(goal.text.iter().map(|text| format!("\n{}", text.trim_end())));
     lines.join("\n")
 }
 
-/// A parameter, `name = value` in its file, with the value that holds: that may be one that is set over the file's.
-fn in_force(param: &str, settings: &[SettingShown]) -> String {
-    let (name, written) = param.split_once('=').unwrap_or((param, ""));
-    let (name, written) = (name.trim(), written.trim());
-    let holds = |one: &&SettingShown| one.error.is_none() && one.name.strip_prefix("param.") == Some(name);
-    match settings.iter().find(holds) {
-        Some(one) => format!("{name} = {} ({written} in its file)", one.value),
+/// Formats a `name = value` parameter with its effective value, which may be an override.
+fn format_effective_param(param: &str, settings: &[OverrideDetails]) -> String {
+    let (name, file_value) = param.split_once('=').unwrap_or((param, ""));
+    let (name, file_value) = (name.trim(), file_value.trim());
+    let is_override = |setting: &&OverrideDetails| setting.error.is_none() && setting.name.strip_prefix("param.") == Some(name);
+    match settings.iter().find(is_override) {
+        Some(setting) => format!("{name} = {} ({file_value} in its file)", setting.value),
         None => param.to_owned(),
     }
 }
 
-/// What a goal is asked with that its file does not say, a line for each value.
-fn over_its_file(settings: &[SettingShown]) -> Vec<String> {
-    let hold = settings.iter().filter(|one| one.error.is_none());
-    hold.map(|one| format!("with {} = {} over its file ({})", one.name, one.value, one.origin)).collect()
+/// Returns one line per effective override.
+fn format_overrides(settings: &[OverrideDetails]) -> Vec<String> {
+    let effective = settings.iter().filter(|setting| setting.error.is_none());
+    effective.map(|setting| format!("override: {} = {} ({})", setting.name, setting.value, setting.origin)).collect()
 }
 
-/// That what runs is not what is on disk: since when, why unless that is told already, and which of them is answered about.
-fn other_version(other: &OtherVersion, with_why: bool, now: Millis) -> String {
+/// Describes how the active version differs from the file on disk, and which of the two the output
+/// refers to.
+fn describe_version_mismatch(other: &RunningVersion, include_reason: bool, now: Millis) -> String {
     let digest = other.digest.get(..DIGEST_WIDTH).unwrap_or(&other.digest);
-    let since = other.since.map_or_else(String::new, |since| format!(", since {}", moment(since, now)));
-    let why = if with_why { format!(": {}", other.why) } else { String::new() };
+    let since = other.since.map_or_else(String::new, |since| format!(", since {}", format_timestamp(since, now)));
+    let why = if include_reason { format!(": {}", other.reason) } else { String::new() };
     if other.without_file {
-        return format!("its last version, without a file (digest {digest}…){why}");
+        return format!("its last version, whose file is missing (digest {digest}…){why}");
     }
-    let answered = if other.shown { "the one that runs" } else { "the file" };
+    let described = if other.shown { "the active version" } else { "the file" };
     format!(
-        "another version than its file has{since} (digest {digest}…){why}; this answer is about {answered}"
+        "a version that differs from its file{since} (digest {digest}…){why}; this output refers to {described}"
     )
 }
 
-/// Says it beside an answer.
-fn tell_other_version(name: &str, other: Option<&OtherVersion>) {
+/// Warns on stderr if the active version differs from the file.
+fn warn_version_mismatch(name: &str, other: Option<&RunningVersion>) {
     if let Some(other) = other {
-        eprintln!("{name} runs {}", other_version(other, true, clock::now()));
+        eprintln!("{name} runs {}", describe_version_mismatch(other, true, clock::now()));
     }
 }
 
-/// What a goal returns, and how long the answer took.
+/// The result of `trued goal run` with its duration.
 #[derive(Serialize)]
-struct Ran<'a> {
+struct TimedGoalRun<'a> {
     #[serde(flatten)]
     run: &'a GoalRun,
-    took_ms: u64,
+    duration_ms: u64,
 }
 
-async fn run_one(global: &Global, name: &str, limit: usize) -> anyhow::Result<Exit> {
+async fn run_query(global: &GlobalArgs, name: &str, limit: usize) -> anyhow::Result<Exit> {
     let query = [("limit", limit.to_string())];
-    let began = Instant::now();
-    let run: GoalRun = Client::new(global)?.for_goals().get(&["goals", name, "run"], &query).await?;
-    let took_ms = u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
-    // A head without rows looks as if something were missing.
-    if global.output != Output::Table || !run.rows.is_empty() {
-        output::answer(global.output, &Ran { run: &run, took_ms }, || {
+    let started = Instant::now();
+    let run: GoalRun = ApiClient::new(global)?.with_goal_timeout().get(&["goals", name, "run"], &query).await?;
+    let took_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
+    // A table header without rows would look like truncated output.
+    if global.output != OutputFormat::Table || !run.rows.is_empty() {
+        output::print_value(global.output, &TimedGoalRun { run: &run, duration_ms: took_ms }, || {
             let columns = ["SUBJECT", "PRIO", "REASON", "EVIDENCE"];
             output::table(&columns, run.rows.iter().map(|row| cells(row, &run)))
         })?;
     }
     let more = if run.more { "at least " } else { "" };
-    let rows = if run.total == 0 { "no exceptions".to_owned() } else { output::counted(run.total, "row") };
-    eprintln!("{name} returns {more}{rows}, in {took_ms} ms");
-    for line in over_its_file(&run.settings) {
+    let rows = if run.total == 0 { "no violations".to_owned() } else { output::counted(run.total, "row") };
+    eprintln!("{name} returned {more}{rows} in {took_ms} ms");
+    for line in format_overrides(&run.settings) {
         eprintln!("{line}");
     }
-    run.remarks.iter().for_each(|remark| eprintln!("{}", check::shown(remark)));
-    if let Some(subject) = twice(&run.rows).map(ToString::to_string) {
+    run.warnings.iter().for_each(|warning| eprintln!("{}", check::format_warning(warning)));
+    if let Some(subject) = first_duplicate_subject(&run.rows).map(ToString::to_string) {
         let subject = run.names.get(&subject).unwrap_or(&subject);
-        eprintln!("warning: {subject} is returned twice, of which an evaluation fails: {ONCE}");
+        eprintln!("warning: {subject} is returned twice, which fails an evaluation: {DUPLICATE_SUBJECT_HINT}");
     }
-    tell_other_version(name, run.other_version.as_ref());
+    warn_version_mismatch(name, run.other_version.as_ref());
     Ok(if run.total > 0 { Exit::Open } else { Exit::Done })
 }
 
-/// The first subject that stands twice among rows.
-fn twice(rows: &[Exception]) -> Option<&Subject> {
+/// Returns the first subject that appears more than once.
+fn first_duplicate_subject(rows: &[Violation]) -> Option<&Subject> {
     let mut seen = BTreeSet::new();
     rows.iter().map(|row| &row.subject).find(|subject| !seen.insert(*subject))
 }
 
-fn cells(row: &Exception, run: &GoalRun) -> Vec<String> {
+fn cells(row: &Violation, run: &GoalRun) -> Vec<String> {
     let subject = row.subject.to_string();
-    // What the plan of a repair is told is evidence to who looks at it here.
-    let Hints { source_id, destination_id, bytes, path } = &row.hints;
+    // Show the repair planning hints as evidence.
+    let PlanHints { source_id, destination_id, bytes, path } = &row.hints;
     let number = |name: &str, value: Option<i64>| value.map(|value| format!("{name}={value}"));
     let mut evidence: Vec<_> = row.evidence.iter().map(|(key, value)| format!("{key}={value}")).collect();
     evidence.extend(number("bytes", *bytes));
@@ -245,62 +247,63 @@ fn cells(row: &Exception, run: &GoalRun) -> Vec<String> {
     ]
 }
 
-async fn evaluate(global: &Global, names: &[String], wait: &str) -> anyhow::Result<Exit> {
-    let wait = value::duration(wait).map_err(Failure::usage)?;
-    let client = Client::new(global)?;
-    let asked: Asked = client.post(&["goals", "evaluate"], &EvaluateGoals { goals: names.to_vec() }).await?;
-    let until = clock::now() + wait;
+async fn evaluate(global: &GlobalArgs, names: &[String], wait: &str) -> anyhow::Result<Exit> {
+    let wait = value::duration(wait).map_err(CliError::usage)?;
+    let client = ApiClient::new(global)?;
+    let accepted: EvaluateGoalsResponse = client.post(&["goals", "evaluate"], &EvaluateGoalsRequest { goals: names.to_vec() }).await?;
+    let deadline = clock::now() + wait;
     let goals = loop {
-        let status: Status = client.get(&["status"], &[]).await?;
-        let ours: Vec<_> = status.goals.into_iter().filter(|goal| asked.goals.contains(&goal.name)).collect();
-        // What does not run is not evaluated either: it is unknown already.
-        let ended = |goal: &GoalRow| goal.no_version || goal.evaluated_at.is_some_and(|at| at >= asked.at);
-        if ours.iter().all(ended) {
-            break ours;
+        let status: FleetStatus = client.get(&["status"], &[]).await?;
+        let requested: Vec<_> = status.goals.into_iter().filter(|goal| accepted.goals.contains(&goal.name)).collect();
+        // A goal without an active version is never evaluated; its state is already unknown.
+        let is_finished = |goal: &GoalSummary| goal.no_version || goal.evaluated_at.is_some_and(|at| at >= accepted.at);
+        if requested.iter().all(is_finished) {
+            break requested;
         }
-        if clock::now() > until {
-            return Err(Failure::new(Exit::TimedOut, "the evaluation has not ended; it goes on")
-                .hint("`trued status` shows when it has")
+        if clock::now() > deadline {
+            return Err(CliError::new(Exit::TimedOut, "timed out waiting for the evaluation, which continues")
+                .hint("`trued status` shows when it has finished")
                 .into());
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     };
     let list = serde_json::json!({ "goals": goals });
-    output::answer(global.output, &list, || table(goals.iter()))?;
+    output::print_value(global.output, &list, || table(goals.iter()))?;
     for name in names {
-        // The evaluation is done: it fails by nothing that is only told beside it.
-        let shown: Option<GoalListed> = client.get(&["goals", name.as_str()], &[]).await.ok();
-        for line in shown.map(|shown| over_its_file(&shown.settings)).unwrap_or_default() {
+        // The evaluation has finished, so failing to fetch the overrides must not fail the command.
+        let shown: Option<GoalDetails> = client.get(&["goals", name.as_str()], &[]).await.ok();
+        for line in shown.map(|shown| format_overrides(&shown.settings)).unwrap_or_default() {
             eprintln!("{name}: {line}");
         }
     }
     if let Some(found) = goals.iter().find(|goal| goal.findings > 0) {
         eprintln!("`{}` shows its findings", command(global, &format!("goal run {}", found.name)));
     }
-    // Whoever asked wants to see an edit at work: that it is not is said whole, beside the table's narrow column.
-    let unfit: Vec<_> =
+    // The user probably wants to test an edit. The table truncates errors, so print the file error
+    // in full.
+    let invalid_files: Vec<_> =
         goals.iter().filter_map(|goal| Some((&goal.name, goal.file_error.as_ref()?))).collect();
-    for (name, error) in &unfit {
-        eprintln!("{name}: what its file says was not evaluated: {error}");
+    for (name, error) in &invalid_files {
+        eprintln!("{name}: the current file was not evaluated: {error}");
     }
-    Ok(if unfit.is_empty() { exit(&goals) } else { Exit::Unknown })
+    Ok(if invalid_files.is_empty() { exit_code(&goals) } else { Exit::Unknown })
 }
 
 async fn approve(
-    global: &Global,
+    global: &GlobalArgs,
     goal: Option<String>,
-    brake: Option<String>,
-    change: Change,
+    breaker: Option<String>,
+    change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
-    let reason = change.reason.ok_or_else(|| Failure::without_reason("an approval needs a --reason"))?;
-    let ask = Approve { goal, brake, reason, dry_run: change.dry_run };
-    let changed: Changed = Client::new(global)?.post(&["brakes", "approve"], &ask).await?;
-    output::answer(global.output, &changed, || changed.message.clone())?;
+    let reason = change.reason.ok_or_else(|| CliError::missing_reason("approving requires --reason"))?;
+    let request = ApproveRequest { goal, breaker, reason, dry_run: change.dry_run };
+    let changed: ChangeResponse = ApiClient::new(global)?.post(&["brakes", "approve"], &request).await?;
+    output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }
 
-fn exit(goals: &[GoalRow]) -> Exit {
-    // Of a goal that does not run, the state is at best that of another day.
+fn exit_code(goals: &[GoalSummary]) -> Exit {
+    // The state of a goal without an active version is out of date.
     if goals.iter().any(|goal| goal.no_version || goal.state == GoalState::Unknown) {
         return Exit::Unknown;
     }
@@ -311,14 +314,14 @@ fn exit(goals: &[GoalRow]) -> Exit {
 mod tests {
     use super::*;
 
-    fn goal(name: &str, error: Option<String>) -> GoalRow {
-        GoalRow {
+    fn goal(name: &str, error: Option<String>) -> GoalSummary {
+        GoalSummary {
             name: name.into(),
             state: GoalState::Unknown,
             findings: 0,
-            at_least: false,
+            is_lower_bound: false,
             evaluated_at: None,
-            took_ms: None,
+            duration_ms: None,
             error,
             file_error: None,
             no_version: false,
@@ -327,25 +330,25 @@ mod tests {
     }
 
     #[test]
-    fn a_subject_that_stands_twice_among_the_rows_is_found() {
-        let row = |key: &str| Exception {
+    fn finds_duplicate_subject() {
+        let row = |key: &str| Violation {
             subject: Subject::Key(key.to_owned()),
             priority: 100,
             reason: None,
-            hints: Hints::default(),
+            hints: PlanHints::default(),
             evidence: serde_json::Map::new(),
         };
-        assert_eq!(twice(&[row("a"), row("b")]), None);
-        assert_eq!(twice(&[row("a"), row("b"), row("a")]), Some(&Subject::Key("a".to_owned())));
+        assert_eq!(first_duplicate_subject(&[row("a"), row("b")]), None);
+        assert_eq!(first_duplicate_subject(&[row("a"), row("b"), row("a")]), Some(&Subject::Key("a".to_owned())));
     }
 
     #[test]
-    fn columns_with_a_meaning_are_shown_beside_the_evidence() {
-        let row = Exception {
+    fn shows_hints_with_evidence() {
+        let row = Violation {
             subject: Subject::Key("a".to_owned()),
             priority: 100,
             reason: None,
-            hints: Hints { bytes: Some(7), path: Some("q".into()), ..Hints::default() },
+            hints: PlanHints { bytes: Some(7), path: Some("q".into()), ..PlanHints::default() },
             evidence: serde_json::Map::from_iter([("age".to_owned(), 3.into())]),
         };
         let run = serde_json::json!({ "goal": "x", "now": 1, "rows": [], "total": 1, "more": false });
@@ -354,25 +357,25 @@ mod tests {
     }
 
     #[test]
-    fn a_bad_file_is_shown_with_its_path_and_each_error_once() {
-        let row = |error: &str, no_version| GoalRow {
+    fn shows_invalid_file_path_and_each_error_once() {
+        let row = |error: &str, no_version| GoalSummary {
             file_error: Some("goals/a.sql:7:12: no".into()),
             no_version,
             ..goal("a", Some(error.into()))
         };
-        let json = |row: &GoalRow| {
+        let json = |row: &GoalSummary| {
             let mut json = serde_json::to_value(row).unwrap();
             json["failures"] = 0.into();
             json["path"] = "goals/a.sql".into();
             json
         };
-        let shown = |json| render(&serde_json::from_value::<GoalListed>(json).unwrap(), 0);
+        let shown = |json| render(&serde_json::from_value::<GoalDetails>(json).unwrap(), 0);
         let new = shown(json(&row("goals/a.sql:7:12: no", true)));
         assert!(new.contains("schedule  -\nfile      goals/a.sql\nERROR     goals/a.sql:7:12: no"), "{new}");
-        let mut usual = json(&row("timed out", false));
-        usual["usual_schedule"] = "0 */2 * * * *".into();
-        let usual = shown(usual);
-        assert!(usual.contains("schedule  0 */2 * * * *, the default\n"), "{usual}");
+        let mut default_value = json(&row("timed out", false));
+        default_value["usual_schedule"] = "0 */2 * * * *".into();
+        let default_value = shown(default_value);
+        assert!(default_value.contains("schedule  0 */2 * * * *, the default\n"), "{default_value}");
         let mut both = json(&row("timed out", false));
         both["other_version"] =
             serde_json::json!({ "digest": "d", "why": "goals/a.sql:7:12: no", "shown": true });
@@ -382,62 +385,62 @@ mod tests {
     }
 
     #[test]
-    fn a_parameter_is_shown_with_the_value_that_holds() {
-        let set = |name: &str, error: Option<&str>| SettingShown {
+    fn shows_effective_parameter_value() {
+        let set = |name: &str, error: Option<&str>| OverrideDetails {
             name: name.into(),
             value: "2GiB".into(),
             origin: "set by a".into(),
             error: error.map(str::to_owned),
         };
         let settings = [set("param.size", Some("overruled")), set("param.size", None), set("mode", None)];
-        assert_eq!(in_force("size = 1GiB", &settings), "size = 2GiB (1GiB in its file)");
-        assert_eq!(in_force("size = 1GiB", &settings[..1]), "size = 1GiB");
-        assert_eq!(in_force("mode = 1GiB", &settings), "mode = 1GiB");
-        let over = over_its_file(&settings[..2]);
-        assert_eq!(over, ["with param.size = 2GiB over its file (set by a)"]);
+        assert_eq!(format_effective_param("size = 1GiB", &settings), "size = 2GiB (1GiB in its file)");
+        assert_eq!(format_effective_param("size = 1GiB", &settings[..1]), "size = 1GiB");
+        assert_eq!(format_effective_param("mode = 1GiB", &settings), "mode = 1GiB");
+        let lines = format_overrides(&settings[..2]);
+        assert_eq!(lines, ["override: param.size = 2GiB (set by a)"]);
     }
 
     #[test]
-    fn another_version_than_the_one_on_disk_is_told_with_which_is_shown_since_when_and_why() {
-        let other = OtherVersion {
+    fn describes_mismatch_between_active_version_and_file() {
+        let other = RunningVersion {
             digest: "0123456789abcdef".into(),
             since: Some(1_767_225_600_000),
-            why: "x.sql:7:1: timed out after 2s".into(),
+            reason: "x.sql:7:1: timed out after 2s".into(),
             shown: true,
             without_file: false,
         };
         insta::assert_snapshot!(
-            other_version(&other, true, 1_767_225_660_000),
-            @"another version than its file has, since 2026-01-01 00:00:00Z (1m00s ago) (digest 0123456789ab…): x.sql:7:1: timed out after 2s; this answer is about the one that runs"
+            describe_version_mismatch(&other, true, 1_767_225_660_000),
+            @"a version that differs from its file, since 2026-01-01 00:00:00Z (1m00s ago) (digest 0123456789ab…): x.sql:7:1: timed out after 2s; this output refers to the active version"
         );
-        let why = "x.sql went, and its goal follows".to_owned();
-        let gone = OtherVersion { why, since: None, without_file: true, ..other.clone() };
+        let why = "x.sql was deleted".to_owned();
+        let gone = RunningVersion { reason: why, since: None, without_file: true, ..other.clone() };
         insta::assert_snapshot!(
-            other_version(&gone, true, 0),
-            @"its last version, without a file (digest 0123456789ab…): x.sql went, and its goal follows"
+            describe_version_mismatch(&gone, true, 0),
+            @"its last version, whose file is missing (digest 0123456789ab…): x.sql was deleted"
         );
-        let file = OtherVersion { shown: false, since: None, ..other };
+        let file = RunningVersion { shown: false, since: None, ..other };
         insta::assert_snapshot!(
-            other_version(&file, false, 0),
-            @"another version than its file has (digest 0123456789ab…); this answer is about the file"
+            describe_version_mismatch(&file, false, 0),
+            @"a version that differs from its file (digest 0123456789ab…); this output refers to the file"
         );
     }
 
     #[test]
-    fn a_goal_that_does_not_run_is_unknown_whatever_it_was() {
-        let goal = |state, no_version| GoalRow { state, no_version, ..goal("a", None) };
-        assert_eq!(exit(&[goal(GoalState::Met, true), goal(GoalState::Unmet, false)]), Exit::Unknown);
-        assert_eq!(exit(&[goal(GoalState::Met, false), goal(GoalState::Unmet, false)]), Exit::Open);
-        assert_eq!(exit(&[goal(GoalState::Met, false)]), Exit::Done);
+    fn goal_without_active_version_exits_unknown() {
+        let goal = |state, no_version| GoalSummary { state, no_version, ..goal("a", None) };
+        assert_eq!(exit_code(&[goal(GoalState::Met, true), goal(GoalState::Unmet, false)]), Exit::Unknown);
+        assert_eq!(exit_code(&[goal(GoalState::Met, false), goal(GoalState::Unmet, false)]), Exit::Open);
+        assert_eq!(exit_code(&[goal(GoalState::Met, false)]), Exit::Done);
     }
 
     #[test]
-    fn a_long_error_is_cut_in_the_list_which_says_where_the_whole_is() {
+    fn list_truncates_long_errors() {
         let short = table([goal("a", Some("timed out".into()))].iter());
         assert!(short.ends_with("timed out"), "{short}");
         let long = table([goal("a", Some("x".repeat(300))), goal("b", None)].iter());
         assert!(long.lines().all(|line| line.chars().count() < 130), "{long}");
         assert!(long.contains(&format!("{}…\n", "x".repeat(ERROR_WIDTH - 1))), "{long}");
-        assert!(long.ends_with("\n…: trued goal show GOAL has the whole error"), "{long}");
+        assert!(long.ends_with("\n…: trued goal show GOAL prints the full error"), "{long}");
     }
 }

@@ -1,28 +1,28 @@
-//! `trued health`: muting health codes and unmet goals for a while, and ending that.
+//! `trued health`: mutes and unmutes health codes and unmet goals.
 
-use super::args::{Global, HealthCommand, HealthVerb};
-use super::client::Client;
+use super::args::{GlobalArgs, HealthCommand, HealthSubcommand};
+use super::client::ApiClient;
 use super::failure::Exit;
-use super::goal::steering::end;
+use super::goal::overrides::parse_end;
 use super::output;
-use crate::http::shapes::{Changed, Confirmed, MuteCode};
+use crate::http::types::{ChangeResponse, ChangeRequest, MuteRequest};
 
-/// Runs it.
+/// Runs `trued health`.
 ///
 /// # Errors
-/// When nobody answers, or the answer is no.
-pub async fn run(global: &Global, ask: HealthCommand) -> anyhow::Result<Exit> {
-    let client = Client::new(global)?;
-    let changed: Changed = match ask.verb {
-        HealthVerb::Mute { code, until, length, reason, dry_run } => {
-            let (until, for_ms) = end(until.as_deref(), length.as_deref())?;
-            client.post(&["health", &code, "mute"], &MuteCode { until, for_ms, reason, dry_run }).await?
+/// Fails if the API is unreachable or rejects the request.
+pub async fn run(global: &GlobalArgs, args: HealthCommand) -> anyhow::Result<Exit> {
+    let client = ApiClient::new(global)?;
+    let changed: ChangeResponse = match args.verb {
+        HealthSubcommand::Mute { code, until, length, reason, dry_run } => {
+            let (until, for_ms) = parse_end(until.as_deref(), length.as_deref())?;
+            client.post(&["health", &code, "mute"], &MuteRequest { until, for_ms, reason, dry_run }).await?
         }
-        HealthVerb::Unmute { code, change } => {
-            let ask = Confirmed { reason: change.reason, dry_run: change.dry_run };
-            client.post(&["health", &code, "unmute"], &ask).await?
+        HealthSubcommand::Unmute { code, change } => {
+            let args = ChangeRequest { reason: change.reason, dry_run: change.dry_run };
+            client.post(&["health", &code, "unmute"], &args).await?
         }
     };
-    output::answer(global.output, &changed, || changed.message.clone())?;
+    output::print_value(global.output, &changed, || changed.message.clone())?;
     Ok(Exit::Done)
 }

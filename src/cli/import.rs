@@ -1,400 +1,404 @@
-//! `trued repo import` and `create`: a plan from the API, the content straight to agents, their words back.
+//! `trued repo import` and `create`. The API plans the placement, the content goes directly to the
+//! agents, and their receipts go back to the API.
 //!
-//! The source is read once and streamed to all agents at the same time. An agent that stalls is dropped; as long as a
-//! quorum is left the import goes on, and what is missing is a finding. A second run goes on where the first one ended.
-//! A source that will not do is refused with a sentence, and the others are imported all the same.
+//! The source is read once and streamed to all agents concurrently. A stalled agent is dropped. The
+//! import continues while a quorum remains, and missing replicas become findings. Running the
+//! command again resumes the import. An unusable source is rejected without affecting the others.
 
-pub mod few;
+pub mod shortfall;
 pub mod find;
 pub mod progress;
 pub mod source;
 pub mod stream;
 
-use super::args::{Change, Global, Import, Output};
-use super::client::Client;
-use super::failure::{Exit, Failure, sentence};
+use super::args::{ChangeArgs, GlobalArgs, ImportArgs, OutputFormat};
+use super::client::ApiClient;
+use super::failure::{Exit, CliError, format_chain};
 use super::output::{self, size};
 use crate::fleet::Importer;
-use crate::http::shapes::{
-    Changed, Compared, FinishImport, ImportCopy, ImportPlan, PlanImport, RepositoryShown,
+use crate::http::types::{
+    ChangeResponse, CompareResponse, FinishImportRequest, ImportTarget, ImportPlan, PlanImportRequest, RepositoryDetails,
 };
 use crate::model::fleet::ObjectFormat;
 use crate::model::grant::SignedReceipt;
-use crate::model::wire::{Identity, ImportRequest};
+use crate::model::wire::{ReplicaIdentity, ImportRequest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;
-use progress::Progress;
+use progress::ImportProgress;
 use serde::Serialize;
-use source::{Content, Source};
+use source::{RefSnapshot, ImportSource};
 use std::path::{Path, PathBuf};
 
-/// What became of one source.
+/// Result of importing one source.
 #[derive(Debug, Clone, Serialize)]
-pub struct Imported {
-    /// Where it was read.
+pub struct ImportOutcome {
+    /// Path of the source.
     pub source: String,
-    /// The repository's name; none where a path was not looked into.
+    /// Repository name. Empty for a path that was skipped.
     pub name: String,
-    /// `imported`, `populated` (it was there, and empty), `there` (already), `planned` (dry run), `refused`.
+    /// One of `imported`, `populated` (existed but was empty), `there` (already imported),
+    /// `planned` (dry run) or `refused`.
     pub outcome: &'static str,
-    /// Its number.
+    /// Repository ID.
     pub id: Option<i64>,
-    /// Copies made.
-    pub copies: usize,
-    /// Copies wanted; 0 where nothing was made. Those that are missing are made when there is room.
-    pub wanted: u32,
-    /// Fileservers that could take a copy; none: nobody looked.
+    /// Number of replicas created.
+    pub replicas: usize,
+    /// Replication factor, or 0 if nothing was created. Missing replicas are added when there is
+    /// capacity.
+    pub replication_factor: u32,
+    /// Number of eligible fileservers, or `None` if placement did not run.
     #[serde(skip)]
-    pub able: Option<u32>,
-    /// What else is to be said.
+    pub eligible_fileservers: Option<u32>,
+    /// Additional details.
     pub message: String,
     /// Data that the import leaves behind, such as Git LFS objects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub warning: Option<String>,
 }
 
-/// What all imports of one command share.
-struct Imports<'a> {
-    client: Client,
+/// State shared by all imports of one command.
+struct ImportSession<'a> {
+    client: ApiClient,
     importer: Importer,
-    git: source::Runner,
-    ask: &'a Import,
+    git: source::SourceGit,
+    args: &'a ImportArgs,
 }
 
-/// Imports everything below the paths.
+/// Imports all repositories under the given paths.
 ///
 /// # Errors
-/// When nothing can be asked at all; a source that is refused, or not looked into, makes the exit code 1.
-pub async fn run(global: &Global, ask: Import) -> anyhow::Result<Exit> {
-    let find::Found { repositories, skipped } = find::below(&ask.paths)?;
-    if ask.name.is_some() && repositories.len() > 1 {
-        let message = format!("--name is for a single repository, and there are {}", repositories.len());
-        return Err(Failure::usage(message).into());
+/// Fails if the API is unreachable. A rejected or skipped source only sets exit code 1.
+pub async fn run(global: &GlobalArgs, args: ImportArgs) -> anyhow::Result<Exit> {
+    let find::FoundRepositories { repositories, skipped } = find::search(&args.paths)?;
+    if args.name.is_some() && repositories.len() > 1 {
+        let message = format!("--name requires a single repository, but {} were found", repositories.len());
+        return Err(CliError::usage(message).into());
     }
-    let imports = Imports {
-        client: Client::new(global)?,
+    let imports = ImportSession {
+        client: ApiClient::new(global)?,
         importer: Importer::new()?,
-        git: source::Runner::new()?,
-        ask: &ask,
+        git: source::SourceGit::new()?,
+        args: &args,
     };
-    let name_of = |path: &Path| ask.name.clone().unwrap_or_else(|| find::name_of(path));
+    let name_of = |path: &Path| args.name.clone().unwrap_or_else(|| find::name_of(path));
     let named: Vec<(PathBuf, String)> = repositories
         .into_iter()
         .map(|path| {
-            let name = format!("{}{}", ask.prefix, name_of(&path));
+            let name = format!("{}{}", args.prefix, name_of(&path));
             (path, name)
         })
         .collect();
-    let namesakes = find::namesakes(&named);
-    let mut done = Vec::new();
+    let collisions = find::name_collisions(&named);
+    let mut outcomes = Vec::new();
     for (path, why) in skipped {
-        let outcome = refused(&path, "", &Failure::new(Exit::Failed, why).into());
-        if global.output == Output::Table {
-            tell(&outcome);
+        let outcome = rejected_outcome(&path, "", &CliError::new(Exit::Failed, why).into());
+        if global.output == OutputFormat::Table {
+            print_outcome(&outcome);
         }
-        done.push(outcome);
+        outcomes.push(outcome);
     }
-    let mut gone = None;
+    let mut api_error = None;
     for (path, name) in &named {
-        let outcome = match namesakes.get(path.as_path()) {
-            Some(other) => Err(same_name(name, other).into()),
-            None => imports.one(path, name).await,
+        let outcome = match collisions.get(path.as_path()) {
+            Some(other) => Err(name_collision_error(name, other).into()),
+            None => imports.import_path(path, name).await,
         };
         let outcome = match outcome {
             Ok(outcome) => outcome,
-            // Nobody there is not the source's fault: the others would only say the same.
-            Err(error) if super::failure::exit_of(&error) == Exit::Unreachable => {
-                gone = Some(error);
+            // The API is unreachable, so the remaining sources would fail too.
+            Err(error) if super::failure::exit_code_of(&error) == Exit::Unreachable => {
+                api_error = Some(error);
                 break;
             }
-            Err(error) => refused(path, name, &error),
+            Err(error) => rejected_outcome(path, name, &error),
         };
-        if global.output == Output::Table {
-            tell(&outcome);
+        if global.output == OutputFormat::Table {
+            print_outcome(&outcome);
         }
-        done.push(outcome);
+        outcomes.push(outcome);
     }
-    let failed = done.iter().filter(|one| one.outcome == "refused").count();
-    // What was done is done, and told, also where the API went away after it.
-    if global.output != Output::Table && (gone.is_none() || !done.is_empty()) {
-        output::answer(global.output, &serde_json::json!({ "imports": done }), String::new)?;
+    let failed = outcomes.iter().filter(|entry| entry.outcome == "refused").count();
+    // Report the completed imports even if the API became unreachable afterwards.
+    if global.output != OutputFormat::Table && (api_error.is_none() || !outcomes.is_empty()) {
+        output::print_value(global.output, &serde_json::json!({ "imports": outcomes }), String::new)?;
     }
-    gone.map_or(Ok(()), Err)?;
+    api_error.map_or(Ok(()), Err)?;
     if failed > 0 {
-        eprintln!("{failed} of {} were refused", done.len());
+        eprintln!("{failed} of {} were rejected", outcomes.len());
         return Ok(Exit::Failed);
     }
     Ok(Exit::Done)
 }
 
-/// Creates an empty repository: the same path with an empty content.
+/// Creates an empty repository by importing empty content.
 ///
 /// # Errors
-/// When the name is taken, or nobody answers.
+/// Fails if the name is taken or the API is unreachable.
 pub async fn create(
-    global: &Global,
+    global: &GlobalArgs,
     name: &str,
     format: ObjectFormat,
-    wanted: u32,
-    change: &Change,
+    replication_factor: u32,
+    change: &ChangeArgs,
 ) -> anyhow::Result<Exit> {
-    let client = Client::new(global)?;
+    let client = ApiClient::new(global)?;
     let importer = Importer::new()?;
-    let content = Content::empty(format);
+    let content = RefSnapshot::empty(format);
     let (name, dry_run) = (name.to_owned(), change.dry_run);
-    let ask = PlanImport { name, object_format: format, wanted, bytes: 0, full: Vec::new(), dry_run };
-    let mut plan: ImportPlan = client.post(&["imports"], &ask).await?;
+    let request = PlanImportRequest { name, object_format: format, replication_factor, bytes: 0, full: Vec::new(), dry_run };
+    let mut plan: ImportPlan = client.post(&["imports"], &request).await?;
     if dry_run {
-        output::said(global.output, &format!("{} would be created on {}", ask.name, places(&plan)))?;
+        output::print_message(global.output, &format!("{} would be created on {}", request.name, format_planned_fileservers(&plan)))?;
         return Ok(Exit::Done);
     }
-    let mut asked = few::Asked::from(ask);
-    let shown = loop {
-        let all: Vec<_> = plan.copies.iter().collect();
+    let mut retry_state = shortfall::ImportRetryState::from(request);
+    let repository = loop {
+        let all: Vec<_> = plan.replicas.iter().collect();
         match finish(&client, &importer, &plan, &content, &all, change.reason.clone()).await {
-            Ok(shown) => break shown,
-            Err(error) => plan = few::elsewhere(&client, &mut asked, error).await?,
+            Ok(repository) => break repository,
+            Err(error) => plan = shortfall::replan(&client, &mut retry_state, error).await?,
         }
     };
-    output::answer(global.output, &shown, || super::repo::render(&shown))?;
+    output::print_value(global.output, &repository, || super::repo::render(&repository))?;
     Ok(Exit::Done)
 }
 
-impl Imports<'_> {
-    async fn one(&self, path: &Path, name: &str) -> anyhow::Result<Imported> {
-        let source = Source::open(&self.git, path).await?;
+impl ImportSession<'_> {
+    async fn import_path(&self, path: &Path, name: &str) -> anyhow::Result<ImportOutcome> {
+        let source = ImportSource::open(&self.git, path).await?;
         let imported = self.import(path, name, &source).await?;
         let warning = source.lfs_warning().await;
         if let Some(warning) = &warning {
             eprintln!("warning: {}: {warning}", path.display());
         }
-        Ok(Imported { warning, ..imported })
+        Ok(ImportOutcome { warning, ..imported })
     }
 
-    async fn import(&self, path: &Path, name: &str, source: &Source) -> anyhow::Result<Imported> {
+    async fn import(&self, path: &Path, name: &str, source: &ImportSource) -> anyhow::Result<ImportOutcome> {
         let content = source.content().await?;
-        match self.there(path, name, &content).await? {
-            There::No => {}
-            There::Same(there) => return Ok(there),
-            There::Empty => return self.populate(path, name, source, &content).await,
+        match self.compare_existing(path, name, &content).await? {
+            ExistingRepository::Absent => {}
+            ExistingRepository::Same(existing) => return Ok(existing),
+            ExistingRepository::Empty => return self.populate(path, name, source, &content).await,
         }
-        let ask = PlanImport {
+        let request = PlanImportRequest {
             name: name.to_owned(),
             object_format: content.format,
-            wanted: self.ask.replicas,
+            replication_factor: self.args.replicas,
             bytes: source.bytes(),
             full: Vec::new(),
-            dry_run: self.ask.change.dry_run,
+            dry_run: self.args.change.dry_run,
         };
-        let mut plan: ImportPlan = self.client.post(&["imports"], &ask).await?;
-        let base = Imported {
+        let mut plan: ImportPlan = self.client.post(&["imports"], &request).await?;
+        let base = ImportOutcome {
             source: path.display().to_string(),
             name: name.to_owned(),
             outcome: "planned",
             id: None,
-            copies: plan.copies.len(),
-            wanted: plan.wanted,
-            able: None,
+            replicas: plan.replicas.len(),
+            replication_factor: plan.replication_factor,
+            eligible_fileservers: None,
             warning: None,
-            message: format!("{}, on {}", size(source.bytes()), places(&plan)),
+            message: format!("{}, on {}", size(source.bytes()), format_planned_fileservers(&plan)),
         };
-        if self.ask.change.dry_run {
+        if self.args.change.dry_run {
             return Ok(base);
         }
-        let mut asked = few::Asked::from(ask);
-        let progress = Progress::new(name, source.bytes());
-        let shown = loop {
-            match self.copy(source, &content, &plan, &progress).await {
-                Ok(shown) => break shown,
-                Err(error) => plan = few::elsewhere(&self.client, &mut asked, error).await?,
+        let mut retry_state = shortfall::ImportRetryState::from(request);
+        let progress = ImportProgress::new(name, source.bytes());
+        let repository = loop {
+            match self.upload_and_publish(source, &content, &plan, &progress).await {
+                Ok(repository) => break repository,
+                Err(error) => plan = shortfall::replan(&self.client, &mut retry_state, error).await?,
             }
         };
-        progress.end();
-        Ok(Imported {
+        progress.finish();
+        Ok(ImportOutcome {
             outcome: "imported",
-            id: Some(shown.id.0),
-            copies: shown.replicas.len(),
-            able: u32::try_from(plan.copies.len()).ok(),
-            message: names(&shown),
+            id: Some(repository.id.0),
+            replicas: repository.replicas.len(),
+            eligible_fileservers: u32::try_from(plan.replicas.len()).ok(),
+            message: format_replica_fileservers(&repository),
             ..base
         })
     }
 
-    /// Streams a source to the fileservers of a plan and has them publish it.
-    async fn copy(
+    /// Streams a source to the planned fileservers and publishes the replicas.
+    async fn upload_and_publish(
         &self,
-        source: &Source,
-        content: &Content,
+        source: &ImportSource,
+        content: &RefSnapshot,
         plan: &ImportPlan,
-        progress: &Progress,
-    ) -> anyhow::Result<RepositoryShown> {
-        let taken = match stream::to_all(source, content, plan, &self.importer, progress).await {
-            Ok(taken) => taken,
+        progress: &ImportProgress,
+    ) -> anyhow::Result<RepositoryDetails> {
+        let staged = match stream::to_all(source, content, plan, &self.importer, progress).await {
+            Ok(staged) => staged,
             Err(error) => {
-                self.give_up(plan, &error).await?;
+                self.abandon_if_corrupt(plan, &error).await?;
                 return Err(error);
             }
         };
         progress.phase("publishing");
-        finish(&self.client, &self.importer, plan, content, &taken, self.ask.change.reason.clone()).await
+        finish(&self.client, &self.importer, plan, content, &staged, self.args.change.reason.clone()).await
     }
 
-    /// Forgets the plan for a source that will never be whole; any other one is gone on with later.
-    async fn give_up(&self, plan: &ImportPlan, error: &anyhow::Error) -> anyhow::Result<()> {
-        if error.is::<stream::Broken>() {
+    /// Abandons the plan if the source is corrupt. After any other error the import can be resumed.
+    async fn abandon_if_corrupt(&self, plan: &ImportPlan, error: &anyhow::Error) -> anyhow::Result<()> {
+        if error.is::<stream::CorruptSourceError>() {
             let path = ["imports", &plan.id.to_string(), "abandon"];
-            let _: Changed = self.client.post(&path, &serde_json::json!({})).await?;
+            let _: ChangeResponse = self.client.post(&path, &serde_json::json!({})).await?;
         }
         Ok(())
     }
 
-    /// A repository that is there and empty is populated: by the vote of its copies, as by a push.
+    /// Fills an existing empty repository. Its replicas vote on the change as on a push.
     async fn populate(
         &self,
         path: &Path,
         name: &str,
-        source: &Source,
-        content: &Content,
-    ) -> anyhow::Result<Imported> {
-        let base = Imported {
+        source: &ImportSource,
+        content: &RefSnapshot,
+    ) -> anyhow::Result<ImportOutcome> {
+        let base = ImportOutcome {
             source: path.display().to_string(),
             name: name.to_owned(),
             outcome: "planned",
             id: None,
-            copies: 0,
-            wanted: 0,
-            able: None,
+            replicas: 0,
+            replication_factor: 0,
+            eligible_fileservers: None,
             warning: None,
-            message: format!("{}, into the repository that is there, which is empty", size(source.bytes())),
+            message: format!("{}, into the existing empty repository", size(source.bytes())),
         };
-        if self.ask.change.dry_run {
+        if self.args.change.dry_run {
             return Ok(base);
         }
-        let progress = Progress::new(name, source.bytes());
-        let call = async |body| -> anyhow::Result<Changed> {
+        let progress = ImportProgress::new(name, source.bytes());
+        let call = async |body| -> anyhow::Result<ChangeResponse> {
             let length = content.text.len().to_string();
             let mut query = vec![("object_format", content.format.to_string()), ("references", length)];
-            query.extend(self.ask.change.reason.clone().map(|reason| ("reason", reason)));
+            query.extend(self.args.change.reason.clone().map(|reason| ("reason", reason)));
             self.client.stream(&["repositories", name, "populate"], &query, body).await
         };
         stream::to_one(source, content, &progress, call).await?;
-        progress.end();
-        let shown: RepositoryShown = self.client.get(&["repositories", name], &[]).await?;
-        Ok(Imported {
+        progress.finish();
+        let repository: RepositoryDetails = self.client.get(&["repositories", name], &[]).await?;
+        Ok(ImportOutcome {
             outcome: "populated",
-            id: Some(shown.id.0),
-            copies: shown.replicas.len(),
-            wanted: shown.wanted,
-            message: names(&shown),
+            id: Some(repository.id.0),
+            replicas: repository.replicas.len(),
+            replication_factor: repository.replication_factor,
+            message: format_replica_fileservers(&repository),
             ..base
         })
     }
 
-    /// What is there already with the same content is passed over.
-    async fn there(&self, path: &Path, name: &str, content: &Content) -> anyhow::Result<There> {
+    /// Compares the source with an existing repository of the same name. Identical content is
+    /// skipped.
+    async fn compare_existing(&self, path: &Path, name: &str, content: &RefSnapshot) -> anyhow::Result<ExistingRepository> {
         let query = [("object_format", content.format.to_string())];
         let text = content.text.clone();
-        let compared: Compared =
-            self.client.ask_about(&["repositories", name, "compare"], &query, text).await?;
+        let compared: CompareResponse =
+            self.client.post_bytes(&["repositories", name, "compare"], &query, text).await?;
         if !compared.exists {
-            return Ok(There::No);
+            return Ok(ExistingRepository::Absent);
         }
         if !compared.same {
             return match compared.object_format {
-                Some(here) if compared.is_empty && here != content.format => {
-                    Err(other_format(name, here, content.format).into())
+                Some(existing_format) if compared.is_empty && existing_format != content.format => {
+                    Err(format_mismatch_error(name, existing_format, content.format).into())
                 }
-                _ if compared.is_empty => Ok(There::Empty),
-                _ => Err(other_content(name).into()),
+                _ if compared.is_empty => Ok(ExistingRepository::Empty),
+                _ => Err(content_mismatch_error(name).into()),
             };
         }
-        Ok(There::Same(Imported {
+        Ok(ExistingRepository::Same(ImportOutcome {
             source: path.display().to_string(),
             name: name.to_owned(),
             outcome: "there",
             id: None,
-            copies: 0,
-            wanted: 0,
-            able: None,
+            replicas: 0,
+            replication_factor: 0,
+            eligible_fileservers: None,
             warning: None,
-            message: "already there, with the same content".to_owned(),
+            message: "already exists with the same content".to_owned(),
         }))
     }
 }
 
-/// What there is of a name already.
-enum There {
-    No,
-    /// With the same content.
-    Same(Imported),
-    /// With none yet.
+/// State of the repository that has the target name.
+enum ExistingRepository {
+    Absent,
+    /// It exists with the same content.
+    Same(ImportOutcome),
+    /// It exists and is empty.
     Empty,
 }
 
-fn same_name(name: &str, other: &Path) -> Failure {
-    let words = format!(
-        "{} would be called {name} too: import them one by one, with --name or --prefix",
+fn name_collision_error(name: &str, other: &Path) -> CliError {
+    let message = format!(
+        "{} would also be named {name}; import them separately with --name or --prefix",
         other.display()
     );
-    Failure::new(Exit::Failed, words)
+    CliError::new(Exit::Failed, message)
 }
 
-fn other_content(name: &str) -> Failure {
-    Failure::new(Exit::Failed, format!("there is a repository {name:?} already, with other content"))
+fn content_mismatch_error(name: &str) -> CliError {
+    CliError::new(Exit::Failed, format!("repository {name:?} already exists with different content"))
 }
 
-fn other_format(name: &str, here: ObjectFormat, there: ObjectFormat) -> Failure {
-    let words = format!(
-        "there is a repository {name:?} already, whose objects are named by {here}, and not by {there}"
+fn format_mismatch_error(name: &str, existing_format: ObjectFormat, source_format: ObjectFormat) -> CliError {
+    let message = format!(
+        "repository {name:?} already exists with object format {existing_format}, not {source_format}"
     );
-    Failure::new(Exit::Failed, words)
+    CliError::new(Exit::Failed, message)
 }
 
-fn refused(path: &Path, name: &str, error: &anyhow::Error) -> Imported {
-    Imported {
+fn rejected_outcome(path: &Path, name: &str, error: &anyhow::Error) -> ImportOutcome {
+    ImportOutcome {
         source: path.display().to_string(),
         name: name.to_owned(),
         outcome: "refused",
         id: None,
-        copies: 0,
-        wanted: 0,
-        able: None,
+        replicas: 0,
+        replication_factor: 0,
+        eligible_fileservers: None,
         warning: None,
-        message: sentence(error),
+        message: format_chain(error),
     }
 }
 
-fn tell(one: &Imported) {
-    let id = one.id.map_or(String::new(), |id| format!(" (repository {id})"));
-    let copies = few::made(one);
-    let line = match one.outcome {
-        "imported" => format!("imported {}{id}: {copies} on {}{}", one.name, one.message, few::missing(one)),
+fn print_outcome(entry: &ImportOutcome) {
+    let id = entry.id.map_or(String::new(), |id| format!(" (repository {id})"));
+    let replicas = shortfall::format_created(entry);
+    let line = match entry.outcome {
+        "imported" => format!("imported {}{id}: {replicas} on {}{}", entry.name, entry.message, shortfall::format_missing(entry)),
         "populated" => {
             format!(
-                "populated {}{id}, which was empty: {copies} on {}{}",
-                one.name,
-                one.message,
-                few::missing(one)
+                "populated {}{id}, which was empty: {replicas} on {}{}",
+                entry.name,
+                entry.message,
+                shortfall::format_missing(entry)
             )
         }
-        "planned" if one.copies == 0 => format!("would import {}: {}", one.name, one.message),
-        "planned" => format!("would import {}: {copies}, {}", one.name, one.message),
-        "there" => format!("passed over {}: {}", one.name, one.message),
+        "planned" if entry.replicas == 0 => format!("would import {}: {}", entry.name, entry.message),
+        "planned" => format!("would import {}: {replicas}, {}", entry.name, entry.message),
+        "there" => format!("skipped {}: {}", entry.name, entry.message),
         _ => {
-            eprintln!("refused {}: {}", one.source, one.message);
+            eprintln!("rejected {}: {}", entry.source, entry.message);
             return;
         }
     };
     output::line(&line);
 }
 
-fn places(plan: &ImportPlan) -> String {
-    plan.copies.iter().map(|copy| format!("{} ({})", copy.to.name, copy.rack)).collect::<Vec<_>>().join(", ")
+fn format_planned_fileservers(plan: &ImportPlan) -> String {
+    plan.replicas.iter().map(|replica| format!("{} ({})", replica.to.name, replica.rack)).collect::<Vec<_>>().join(", ")
 }
 
-fn names(shown: &RepositoryShown) -> String {
-    shown
+fn format_replica_fileservers(repository: &RepositoryDetails) -> String {
+    repository
         .replicas
         .iter()
         .map(|replica| format!("{} ({})", replica.fileserver, replica.rack))
@@ -402,41 +406,41 @@ fn names(shown: &RepositoryShown) -> String {
         .join(", ")
 }
 
-/// Has the agents publish what they took, and brings their words to the API.
+/// Has the agents publish their staged replicas, and submits their receipts to the API.
 async fn finish(
-    client: &Client,
+    client: &ApiClient,
     importer: &Importer,
     plan: &ImportPlan,
-    content: &Content,
-    copies: &[&ImportCopy],
+    content: &RefSnapshot,
+    replicas: &[&ImportTarget],
     reason: Option<String>,
-) -> anyhow::Result<RepositoryShown> {
-    let ask = ImportRequest {
-        identity: Identity {
+) -> anyhow::Result<RepositoryDetails> {
+    let request = ImportRequest {
+        identity: ReplicaIdentity {
             repository: plan.id,
             name: plan.name.clone(),
             object_format: content.format,
-            wanted: plan.wanted,
+            replication_factor: plan.replication_factor,
             version: 1,
         },
         head: content.head.clone(),
-        references: STANDARD.encode(&content.text),
+        refs: STANDARD.encode(&content.text),
     };
-    let words =
-        join_all(copies.iter().map(|copy| importer.finish(&copy.to, &copy.grant, plan.id, &ask))).await;
+    let results =
+        join_all(replicas.iter().map(|replica| importer.finish(&replica.to, &replica.grant, plan.id, &request))).await;
     let mut receipts: Vec<SignedReceipt> = Vec::new();
     let mut failed = Vec::new();
-    for (word, copy) in words.into_iter().zip(copies) {
-        match word {
-            Ok(answer) => receipts.push(answer.receipt),
+    for (result, replica) in results.into_iter().zip(replicas) {
+        match result {
+            Ok(response) => receipts.push(response.receipt),
             Err(error) => {
-                eprintln!("{}: {}: {error}", plan.name, copy.to.name);
-                failed.push((copy.to.name.as_str(), error));
+                eprintln!("{}: {}: {error}", plan.name, replica.to.name);
+                failed.push((replica.to.name.as_str(), error));
             }
         }
     }
     if u32::try_from(receipts.len()).unwrap_or(u32::MAX) < plan.quorum {
-        return Err(few::TooFew::new(receipts.len(), plan, &failed).into());
+        return Err(shortfall::ImportQuorumError::new(receipts.len(), plan, &failed).into());
     }
-    client.post(&["imports", &plan.id.to_string(), "finish"], &FinishImport { receipts, reason }).await
+    client.post(&["imports", &plan.id.to_string(), "finish"], &FinishImportRequest { receipts, reason }).await
 }

@@ -1,100 +1,103 @@
-//! `trued inventory`: disks against the database, and the database anew from disks alone.
+//! `trued inventory`: compares disks with the database, or rebuilds the database from disks.
 //!
-//! It asks agents itself, in the name of a controller, and opens the database itself: the API calls no agent, and
-//! where the database is lost there is no API. No request that it sends changes a disk. Whatever runs beside it does
-//! no harm, but a comparison of disks that change is only as true as each look was.
+//! The command calls agents with a controller's credentials and opens the database directly,
+//! because the API does not call agents and is unavailable when the database is lost. It never
+//! modifies a disk. It is safe to run on a live fleet, but concurrent changes can make the
+//! comparison out of date.
 
-mod decide;
+mod reconcile;
 mod import;
 mod verify;
 mod walk;
 
-use super::args::{Asked, Global, InventoryCommand, InventoryVerb};
-use super::failure::{Exit, Failure};
-use super::{enrolment, settings};
+use super::args::{InventoryArgs, GlobalArgs, InventoryCommand, InventorySubcommand};
+use super::failure::{Exit, CliError};
+use super::{credentials, settings};
 use crate::config::value::mask_url;
 use crate::database::{Database, SchemaState, fileservers};
-use crate::fleet::Agents;
-use crate::model::grant::{End, Enrolment, Role};
+use crate::fleet::AgentClient;
+use crate::model::grant::{Endpoint, Credentials, Role};
 use std::path::PathBuf;
 
-/// Runs it.
+/// Runs `trued inventory`.
 ///
 /// # Errors
-/// When the database or an agent cannot be asked.
-pub async fn run(global: &Global, ask: InventoryCommand) -> anyhow::Result<Exit> {
-    match ask.verb {
-        InventoryVerb::Verify { asked } => verify::run(global, &asked).await,
-        InventoryVerb::Import { asked, key_from, dry_run } => {
-            import::run(global, &asked, key_from.as_deref(), dry_run).await
+/// Fails if the database or an agent cannot be queried.
+pub async fn run(global: &GlobalArgs, command: InventoryCommand) -> anyhow::Result<Exit> {
+    match command.verb {
+        InventorySubcommand::Verify { sources: args } => verify::run(global, &args).await,
+        InventorySubcommand::Import { sources: args, key_from, dry_run } => {
+            import::run(global, &args, key_from.as_deref(), dry_run).await
         }
     }
 }
 
-/// What both verbs work with.
-struct Room {
+/// Connections and credentials shared by both subcommands.
+struct InventoryContext {
     db: Database,
-    controller: Enrolment,
-    agents: Agents,
+    controller: Credentials,
+    agents: AgentClient,
 }
 
-impl Room {
-    /// Opens the database and reads the enrolment; `anew`: tables that are missing are made.
-    async fn open(global: &Global, asked: &Asked, anew: bool) -> anyhow::Result<Self> {
-        let controller = enrolment::read(&enrolment_of(global, asked), Role::Controller)?;
-        let url = url_of(global, asked)?;
-        let db = if anew {
+impl InventoryContext {
+    /// Reads the credentials and opens the database. With `create_schema`, applies pending
+    /// migrations.
+    async fn open(global: &GlobalArgs, args: &InventoryArgs, create_schema: bool) -> anyhow::Result<Self> {
+        let controller = credentials::read(&credentials_path(global, args), Role::Controller)?;
+        let url = database_url(global, args)?;
+        let db = if create_schema {
             super::migrate::open(&url).await?
         } else {
             super::migrate::open_existing(&url).await?
         };
         match db.schema().await? {
             SchemaState::Current => {}
-            SchemaState::Behind(_) if anew => drop(db.migrate().await?),
+            SchemaState::Behind(_) if create_schema => drop(db.migrate().await?),
             SchemaState::Behind(count) => {
-                return Err(Failure::usage(format!("{count} migrations are missing"))
-                    .hint("`trued migrate` applies them")
+                return Err(CliError::usage(format!("{count} migrations are pending"))
+                    .hint("apply them with `trued migrate`")
                     .into());
             }
-            SchemaState::Newer { found, known } | SchemaState::Ahead { found, known } => {
-                return Err(Failure::usage(format!(
-                    "the tables are of version {found}, this trued knows up to {known}"
+            SchemaState::Incompatible { found, known } | SchemaState::Ahead { found, known } => {
+                return Err(CliError::usage(format!(
+                    "the schema version is {found}, but this trued supports up to {known}"
                 ))
                 .into());
             }
         }
-        // Agents refuse what an earlier clock than theirs signed.
-        let clock = crate::clock::Told::default();
-        clock.tell(db.now().await?);
-        let agents = Agents::new(&controller)?.by(&clock);
+        // Use the database's clock, because agents reject grants signed with a clock that is behind
+        // theirs.
+        let clock = crate::clock::SyncedClock::default();
+        clock.sync(db.now().await?);
+        let agents = AgentClient::new(&controller)?.with_clock(&clock);
         Ok(Self { db, controller, agents })
     }
 
-    /// The fileservers of the database that were named, or all.
-    async fn fileservers(&self, names: &[String]) -> anyhow::Result<Vec<walk::Place>> {
+    /// Returns the named fileservers, or all of them if `names` is empty.
+    async fn fileservers(&self, names: &[String]) -> anyhow::Result<Vec<walk::ScanTarget>> {
         let all = fileservers::all(&self.db).await?;
-        if let Some(unknown) = names.iter().find(|name| !all.iter().any(|one| one.name == **name)) {
-            return Err(Failure::usage(format!("the database knows no fileserver {unknown}"))
-                .hint("one that it does not know is named NAME=RACK@URL")
+        if let Some(unknown) = names.iter().find(|name| !all.iter().any(|fileserver| fileserver.name == **name)) {
+            return Err(CliError::usage(format!("fileserver {unknown} is not in the database"))
+                .hint("specify an unregistered fileserver as NAME=RACK@URL")
                 .into());
         }
-        let chosen = all.into_iter().filter(|one| names.is_empty() || names.contains(&one.name));
-        Ok(chosen.map(|one| walk::Place { id: one.id, end: End { name: one.name, url: one.url } }).collect())
+        let selected = all.into_iter().filter(|fileserver| names.is_empty() || names.contains(&fileserver.name));
+        Ok(selected.map(|fileserver| walk::ScanTarget { id: fileserver.id, endpoint: Endpoint { name: fileserver.name, url: fileserver.url } }).collect())
     }
 }
 
-fn enrolment_of(global: &Global, asked: &Asked) -> PathBuf {
-    asked.enrolment.clone().unwrap_or_else(|| global.data.join("keys/controller.json"))
+fn credentials_path(global: &GlobalArgs, args: &InventoryArgs) -> PathBuf {
+    args.credentials.clone().unwrap_or_else(|| global.data.join("keys/controller.json"))
 }
 
-fn url_of(global: &Global, asked: &Asked) -> anyhow::Result<String> {
-    let flags = [("--database-url", "database.url", asked.database_url.clone())];
+fn database_url(global: &GlobalArgs, args: &InventoryArgs) -> anyhow::Result<String> {
+    let flags = [("--database-url", "database.url", args.database_url.clone())];
     let (_, config) = settings::with_flags(global, &flags)?;
-    let beside = global.data.join("trued.db");
-    let url = match (config.database_url.is_empty(), asked.enrolment.is_none()) {
-        (true, true) => format!("sqlite:{}", beside.display()),
-        _ => settings::required(config.database_url)?,
+    let default_file = global.data.join("trued.db");
+    let url = match (config.database_url.is_empty(), args.credentials.is_none()) {
+        (true, true) => format!("sqlite:{}", default_file.display()),
+        _ => settings::require_database_url(config.database_url)?,
     };
-    tracing::debug!(url = mask_url(&url), "the database");
+    tracing::debug!(url = mask_url(&url), "using database");
     Ok(url)
 }

@@ -1,47 +1,47 @@
-//! `trued completions` and `trued man`: made from the tree of commands, so that they never differ from it.
+//! `trued completions` and `trued man`. Both are generated from the command definitions.
 
 use super::args::examples;
-use super::failure::{Exit, Failure};
+use super::failure::{Exit, CliError};
 use super::output;
 use anyhow::Context as _;
 use clap_complete::Shell;
 use std::path::Path;
 
-/// Prints what a shell needs.
+/// Prints the completion script for a shell.
 #[must_use]
 pub fn completions(shell: Shell) -> Exit {
     let mut text = Vec::new();
     clap_complete::generate(shell, &mut examples::command(), "trued", &mut text);
-    output::draw(String::from_utf8_lossy(&text).trim_end());
+    output::raw_line(String::from_utf8_lossy(&text).trim_end());
     Exit::Done
 }
 
-/// Prints one page, or writes all.
+/// Prints one manual page, or writes all pages to `directory`.
 ///
 /// # Errors
-/// When there is no such command, or the directory cannot be written.
-pub fn run(words: &[String], directory: Option<&Path>) -> anyhow::Result<Exit> {
+/// Fails if the command does not exist or the directory cannot be written.
+pub fn run(command_path: &[String], directory: Option<&Path>) -> anyhow::Result<Exit> {
     let mut command = examples::command();
     command.build();
     if let Some(directory) = directory {
-        let doing = || format!("writing manual pages to {}", directory.display());
-        std::fs::create_dir_all(directory).with_context(doing)?;
-        clap_mangen::generate_to(command, directory).with_context(doing)?;
+        let context = || format!("writing manual pages to {}", directory.display());
+        std::fs::create_dir_all(directory).with_context(context)?;
+        clap_mangen::generate_to(command, directory).with_context(context)?;
         return Ok(Exit::Done);
     }
     let mut name = "trued".to_owned();
-    for word in words.iter().flat_map(|one| one.split_whitespace()) {
-        let inner = command.find_subcommand(word).cloned();
-        command = inner.ok_or_else(|| {
+    for word in command_path.iter().flat_map(|argument| argument.split_whitespace()) {
+        let subcommand = command.find_subcommand(word).cloned();
+        command = subcommand.ok_or_else(|| {
             let known: Vec<_> = command.get_subcommands().map(clap::Command::get_name).collect();
-            let failure = Failure::usage(format!("`{}` has no command {word}", name.replace('-', " ")));
-            if known.is_empty() { failure } else { failure.hint(format!("there are: {}", known.join(", "))) }
+            let failure = CliError::usage(format!("`{}` has no command {word}", name.replace('-', " ")));
+            if known.is_empty() { failure } else { failure.hint(format!("available commands: {}", known.join(", "))) }
         })?;
         name = format!("{name}-{word}");
     }
     let mut page = Vec::new();
     clap_mangen::Man::new(command.name(name)).render(&mut page)?;
-    output::draw(String::from_utf8_lossy(&page).trim_end());
+    output::raw_line(String::from_utf8_lossy(&page).trim_end());
     Ok(Exit::Done)
 }
 
@@ -50,10 +50,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn there_is_a_page_for_every_command() {
+    fn generates_a_page_for_every_command() {
         let directory = tempfile::tempdir().unwrap();
         run(&[], Some(directory.path())).unwrap();
-        for path in examples::leaves() {
+        for path in examples::runnable_commands() {
             let page = directory.path().join(format!("trued-{}.1", path.replace(' ', "-")));
             let text = std::fs::read_to_string(&page).expect(&path);
             assert!(text.contains("Example:"), "{path}: {text}");

@@ -1,202 +1,198 @@
-//! `trued migrate`, and opening a database whose tables are this program's.
+//! `trued migrate`, and helpers that open a database and check its schema version.
 
-use super::args::{Global, Migrate};
-use super::failure::{Exit, Failure, exit_of, sentence};
-use super::{enrolment, output, settings};
+use super::args::{GlobalArgs, MigrateArgs};
+use super::failure::{Exit, CliError, exit_code_of, format_chain};
+use super::{credentials, output, settings};
 use crate::config::Config;
 use crate::config::value::mask_url;
-use crate::database::goals_role::{self, Standing};
+use crate::database::goals_role::{self, RoleStatus};
 use crate::database::{Database, SchemaState, dashboards_role, fleet};
 use crate::model::checksum::ChecksumKey;
 use anyhow::Context as _;
 use std::path::Path;
 
-/// The id of the first checksum key of a fleet.
-const FIRST_KEY: i64 = 1;
+/// ID of a fleet's first checksum key.
+const FIRST_CHECKSUM_KEY_ID: i64 = 1;
 
-/// What names a database.
-const NAMED_BY: &str = "--database-url, TRUED_DATABASE__URL or database.url names the database, and \
-                        database.password_file the file with its password";
+/// Hint that lists the database settings.
+const DATABASE_SETTINGS_HINT: &str = "the database is set by --database-url, TRUED_DATABASE__URL or database.url, and its password by database.password_file";
 
-/// Runs it.
+/// Runs `trued migrate`.
 ///
 /// # Errors
-/// When the database cannot be opened, or its tables are newer.
-pub async fn run(global: &Global, ask: Migrate) -> anyhow::Result<Exit> {
-    let flags = [("--database-url", "database.url", ask.database_url.clone())];
+/// Fails if the database cannot be opened or its schema is newer.
+pub async fn run(global: &GlobalArgs, args: MigrateArgs) -> anyhow::Result<Exit> {
+    let flags = [("--database-url", "database.url", args.database_url.clone())];
     let (_, config) = settings::with_flags(global, &flags)?;
-    let url = settings::required(config.database_url.clone())?;
-    if ask.check {
-        // It changes nothing: it makes no file either.
+    let url = settings::require_database_url(config.database_url.clone())?;
+    if args.check {
+        // `--check` must not create the database file.
         return check(global, &open_existing(&url).await?).await;
     }
     let db = open(&url).await?;
     let applied = db.migrate().await?;
     let fleet = ensure_fleet(&db).await?;
-    let done = match applied {
-        0 => format!("the tables are up to date; fleet {}", fleet.fleet_id),
-        1 => format!("1 migration was applied; fleet {}", fleet.fleet_id),
-        n => format!("{n} migrations were applied; fleet {}", fleet.fleet_id),
+    let summary = match applied {
+        0 => format!("the schema is up to date; fleet {}", fleet.fleet_id),
+        1 => format!("applied 1 migration; fleet {}", fleet.fleet_id),
+        n => format!("applied {n} migrations; fleet {}", fleet.fleet_id),
     };
-    let roles = told(&mend_role(&db, &config).await?);
-    let lines: Vec<String> = std::iter::once(done)
+    let roles = describe_goals_role(&ensure_goals_role(&db, &config).await?);
+    let lines: Vec<String> = std::iter::once(summary)
         .chain(roles)
-        .chain(told_dashboards(&dashboards_role::mend(&db).await?))
+        .chain(describe_dashboards_role(&dashboards_role::ensure(&db).await?))
         .collect();
     let json =
         serde_json::json!({ "applied": applied, "fleet": fleet.fleet_id, "message": lines.join("\n") });
-    output::answer(global.output, &json, || lines.join("\n"))?;
+    output::print_value(global.output, &json, || lines.join("\n"))?;
     db.close().await;
     Ok(Exit::Done)
 }
 
-/// How the role for dashboards stands, for people.
-fn told_dashboards(standing: &Standing) -> Option<String> {
-    match standing {
-        Standing::Embedded | Standing::Kept { .. } => None,
-        Standing::Ready { role, .. } => Some(format!(
-            "dashboards read the views of docs/reference/views.md as role {role}; give it a password: \
-             ALTER ROLE {role} PASSWORD '…'"
+/// Describes the status of the dashboards role.
+fn describe_dashboards_role(status: &RoleStatus) -> Option<String> {
+    match status {
+        RoleStatus::Unsupported | RoleStatus::Outdated { .. } => None,
+        RoleStatus::Ready { role, .. } => Some(format!(
+            "dashboards read the views in docs/reference/views.md as role {role}; set its password: ALTER ROLE {role} PASSWORD '…'"
         )),
-        Standing::Refused { why } => Some(format!(
-            "dashboards have no role of their own: {why}; run `trued migrate` as a role that may create roles"
+        RoleStatus::Unavailable { reason: why } => Some(format!(
+            "cannot create a role for dashboards: {why}; run `trued migrate` as a role that can create roles"
         )),
     }
 }
 
-/// Makes or mends the role that goals are asked as.
+/// Creates or repairs the database role that runs goal queries.
 ///
 /// # Errors
-/// When the engine fails otherwise than by refusing.
-pub async fn mend_role(db: &Database, config: &Config) -> anyhow::Result<Standing> {
+/// Fails on database errors other than a denied permission.
+pub async fn ensure_goals_role(db: &Database, config: &Config) -> anyhow::Result<RoleStatus> {
     let url = Some(config.goals_url.as_str()).filter(|url| !url.is_empty());
-    Ok(goals_role::mend(db, &enrolment::secret()?, url).await?)
+    Ok(goals_role::ensure(db, &credentials::secret()?, url).await?)
 }
 
-/// How the role stands, for people.
-fn told(standing: &Standing) -> Vec<String> {
-    match standing {
-        Standing::Embedded => Vec::new(),
-        Standing::Ready { role, remains } if remains.is_empty() => {
+/// Describes the status of the goals role.
+fn describe_goals_role(status: &RoleStatus) -> Vec<String> {
+    match status {
+        RoleStatus::Unsupported => Vec::new(),
+        RoleStatus::Ready { role, extra_privileges: remains } if remains.is_empty() => {
             vec![format!(
-                "goals are asked as role {role}, which can read the published tables and nothing else"
+                "goals run as role {role}, which can read only the published tables"
             )]
         }
-        Standing::Ready { role, remains } => {
+        RoleStatus::Ready { role, extra_privileges: remains } => {
             let mut lines = vec![format!(
-                "goals are asked as role {role}; a superuser that runs `trued migrate` could take from it what it \
-                 can still do beyond reading:"
+                "goals run as role {role}; run `trued migrate` as a superuser to revoke its remaining privileges:"
             )];
-            lines.extend(remains.iter().map(|one| format!("  {one}")));
+            lines.extend(remains.iter().map(|privilege| format!("  {privilege}")));
             lines
         }
-        Standing::Kept { role, why } => vec![format!(
-            "goals are still asked as role {role}, but what it may read could not be brought up to date: {why}; run \
-             `trued migrate` as the role that has the tables"
+        RoleStatus::Outdated { role, reason: why } => vec![format!(
+            "goals still run as role {role}, but its read privileges could not be updated: {why}; run `trued migrate` as the role that owns the tables"
         )],
-        Standing::Refused { why } => vec![format!(
-            "goals have no role of their own and are asked as the main role, read-only: {why}; run `trued migrate` \
-             as a role that may create roles, or name one in database.goals_url"
+        RoleStatus::Unavailable { reason: why } => vec![format!(
+            "goals have no dedicated role and run read-only as the main role: {why}; run `trued migrate` as a role that can create roles, or set database.goals_url"
         )],
     }
 }
 
-async fn check(global: &Global, db: &Database) -> anyhow::Result<Exit> {
+async fn check(global: &GlobalArgs, db: &Database) -> anyhow::Result<Exit> {
     let state = db.schema().await?;
     db.close().await;
     match state {
         SchemaState::Current => {
-            output::said(global.output, "the tables are up to date")?;
+            output::print_message(global.output, "the schema is up to date")?;
             Ok(Exit::Done)
         }
         SchemaState::Behind(count) => {
-            let message = format!("{count} migrations are missing; `trued migrate` applies them");
-            output::said(global.output, &message)?;
+            let message = format!("{count} migrations are pending; apply them with `trued migrate`");
+            output::print_message(global.output, &message)?;
             Ok(Exit::Failed)
         }
-        SchemaState::Newer { found, known } | SchemaState::Ahead { found, known } => {
-            Err(newer(found, known).into())
+        SchemaState::Incompatible { found, known } | SchemaState::Ahead { found, known } => {
+            Err(newer_schema_error(found, known).into())
         }
     }
 }
 
-fn newer(found: i64, known: i64) -> Failure {
-    Failure::usage(format!(
-        "the tables are of version {found}, made by a newer trued; this one knows up to {known}"
+fn newer_schema_error(found: i64, known: i64) -> CliError {
+    CliError::usage(format!(
+        "schema version {found} was created by a newer trued; this one supports up to {known}"
     ))
 }
 
-/// Opens a database; an SQLite file that is missing is made.
+/// Opens a database, creating a missing SQLite file.
 ///
 /// # Errors
-/// When it cannot be opened.
+/// Fails if the database cannot be opened.
 pub async fn open(url: &str) -> anyhow::Result<Database> {
     let opened = Database::open(url).await.with_context(|| format!("opening the database {}", mask_url(url)));
     opened.map_err(|error| {
-        let exit = exit_of(&error);
+        let exit = exit_code_of(&error);
         if exit != Exit::Unreachable && exit != Exit::Usage {
             return error;
         }
-        Failure::new(exit, sentence(&error)).hint(NAMED_BY).into()
+        CliError::new(exit, format_chain(&error)).hint(DATABASE_SETTINGS_HINT).into()
     })
 }
 
-/// Opens a database that must be there: an SQLite file that is not is a path that was mistyped, and no empty fleet.
+/// Opens an existing database. A missing SQLite file is treated as a mistyped path, not as an empty
+/// fleet.
 ///
 /// # Errors
-/// When there is none, or it cannot be opened.
+/// Fails if the database does not exist or cannot be opened.
 pub async fn open_existing(url: &str) -> anyhow::Result<Database> {
     if let Some(path) = url.strip_prefix("sqlite:") {
         let path = Path::new(path.strip_prefix("//").unwrap_or(path));
         if !path.exists() {
-            let message = format!("there is no database file {}", path.display());
-            return Err(Failure::usage(message)
-                .hint(format!("{NAMED_BY}; `trued migrate` makes a new one"))
+            let message = format!("database file {} does not exist", path.display());
+            return Err(CliError::usage(message)
+                .hint(format!("{DATABASE_SETTINGS_HINT}; `trued migrate` creates a new database"))
                 .into());
         }
     }
     open(url).await
 }
 
-/// Opens a database whose tables must be this program's already, with its fleet.
+/// Opens a migrated database and returns it with its fleet identity.
 ///
 /// # Errors
-/// When it cannot be opened, or its tables are of another version.
-pub async fn open_current(url: &str) -> anyhow::Result<(Database, fleet::Fleet)> {
+/// Fails if the database cannot be opened or its schema is incompatible.
+pub async fn open_current(url: &str) -> anyhow::Result<(Database, fleet::FleetIdentity)> {
     let db = open_ready(url).await?;
     let fleet = ensure_fleet(&db).await?;
     Ok((db, fleet))
 }
 
-/// Opens a database whose tables must be this program's already, and writes nothing.
+/// Opens a migrated database without writing to it.
 ///
 /// # Errors
-/// When it cannot be opened, or its tables are of another version.
+/// Fails if the database cannot be opened or its schema is incompatible.
 pub async fn open_ready(url: &str) -> anyhow::Result<Database> {
     let db = open_existing(url).await?;
     match db.schema().await? {
         SchemaState::Current => {}
         SchemaState::Ahead { found, known } => {
-            tracing::warn!(found, known, "the tables are of a newer version, which this one can work beside");
+            tracing::warn!(found, known, "the schema is newer than this version but compatible");
         }
         SchemaState::Behind(count) => {
-            return Err(Failure::usage(format!("{count} migrations are missing in {}", mask_url(url)))
-                .hint("`trued migrate` applies them")
+            return Err(CliError::usage(format!("{count} migrations are pending in {}", mask_url(url)))
+                .hint("apply them with `trued migrate`")
                 .into());
         }
-        SchemaState::Newer { found, known } => return Err(newer(found, known).into()),
+        SchemaState::Incompatible { found, known } => return Err(newer_schema_error(found, known).into()),
     }
     Ok(db)
 }
 
-/// The fleet's identity, made when there is none.
+/// Returns the fleet's identity, creating it if necessary.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ensure_fleet(db: &Database) -> anyhow::Result<fleet::Fleet> {
-    let new = fleet::Fleet {
-        fleet_id: enrolment::fresh_word()?,
-        checksum_key: ChecksumKey { id: FIRST_KEY, secret: enrolment::secret()? },
+/// Fails on a database error.
+pub async fn ensure_fleet(db: &Database) -> anyhow::Result<fleet::FleetIdentity> {
+    let new = fleet::FleetIdentity {
+        fleet_id: credentials::random_id()?,
+        checksum_key: ChecksumKey { id: FIRST_CHECKSUM_KEY_ID, secret: credentials::secret()? },
     };
     Ok(fleet::ensure(db, &new).await?)
 }

@@ -1,133 +1,133 @@
-//! Writing answers: tables, JSON and other forms on stdout, times with their age, sizes in units.
+//! Command output: tables, JSON and other formats on stdout, and formatting of times and sizes.
 //!
-//! What comes from outside (a name, a reason, git's words) is shown and never obeyed: signs that a
-//! terminal would act on are written out.
+//! Names, reasons and git output are untrusted, so terminal control characters are escaped.
 
 pub mod formats;
 
-use super::args::Output;
+use super::args::OutputFormat;
 use crate::model::Millis;
-use crate::model::amount::plural;
-pub use crate::model::amount::{age, cut, inert, number};
+use crate::model::humanize::pluralize;
+pub use crate::model::humanize::{format_duration, truncate, escape_control_chars, format_number};
 use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
-use formats::Node;
+use formats::OrderedJson;
 use serde::Serialize;
 use std::io::{ErrorKind, Write as _};
 use std::sync::OnceLock;
 
-/// Longest text in a cell of a table: what is longer is whole in JSON.
-const LONGEST: usize = 400;
+/// Maximum characters in a table cell. JSON output is not truncated.
+const MAX_CELL_CHARS: usize = 400;
 
-/// Why standard output did not take a line, if it ever did not.
-static LOST: OnceLock<String> = OnceLock::new();
+/// The first error from writing to stdout, if any.
+static WRITE_ERROR: OnceLock<String> = OnceLock::new();
 
-/// Writes a line of data. A reader that went away is not an error.
+/// Writes a line with control characters escaped. A broken pipe is not an error.
 pub fn line(text: &str) {
-    draw(&inert(text));
+    raw_line(&escape_control_chars(text));
 }
 
-/// Writes a line that may move the cursor.
-pub fn draw(text: &str) {
-    let refused = writeln!(std::io::stdout().lock(), "{text}").err();
-    if let Some(error) = refused.filter(|error| error.kind() != ErrorKind::BrokenPipe) {
-        let _ = LOST.set(error.to_string());
+/// Writes a line without escaping control characters.
+pub fn raw_line(text: &str) {
+    let write_error = writeln!(std::io::stdout().lock(), "{text}").err();
+    if let Some(error) = write_error.filter(|error| error.kind() != ErrorKind::BrokenPipe) {
+        let _ = WRITE_ERROR.set(error.to_string());
     }
 }
 
-/// Whether all that was written was taken: half an answer in a file is none, and a key that is shown once is lost.
+/// Checks that all output was written. Otherwise a file could be truncated, or a secret that is
+/// shown once could be lost.
 ///
 /// # Errors
-/// When it was not.
-pub fn taken() -> anyhow::Result<()> {
-    match LOST.get() {
-        Some(why) => Err(anyhow::anyhow!("standard output did not take the whole answer: {why}")),
+/// Fails if a write to stdout failed.
+pub fn check_written() -> anyhow::Result<()> {
+    match WRITE_ERROR.get() {
+        Some(why) => Err(anyhow::anyhow!("cannot write to standard output: {why}")),
         None => Ok(()),
     }
 }
 
-/// The text in one line: it says no more than its line does, whatever stands in it.
+/// Replaces line breaks and tabs with spaces, so that untrusted text cannot forge extra lines.
 #[must_use]
-pub fn flat(text: &str) -> String {
+pub fn single_line(text: &str) -> String {
     text.replace(['\n', '\r', '\t'], " ")
 }
 
-/// Writes an answer in the form that was asked for.
+/// Prints a value in the requested format. `table` renders the default format.
 ///
 /// # Errors
-/// When it cannot be written as JSON; never in practice.
-pub fn answer<T: Serialize>(output: Output, value: &T, table: impl FnOnce() -> String) -> anyhow::Result<()> {
+/// Fails if the value cannot be serialized as JSON, which does not happen in practice.
+pub fn print_value<T: Serialize>(output: OutputFormat, value: &T, table: impl FnOnce() -> String) -> anyhow::Result<()> {
     match output {
-        Output::Json => line(&serde_json::to_string_pretty(value)?),
-        Output::Table => line(table().trim_end()),
-        Output::Wide => line(&wide(&node(value)?)),
-        Output::Yaml => line(&node(value)?.yaml()),
-        Output::Csv => line(&node(value)?.csv()),
+        OutputFormat::Json => line(&serde_json::to_string_pretty(value)?),
+        OutputFormat::Table => line(table().trim_end()),
+        OutputFormat::Wide => line(&wide(&node(value)?)),
+        OutputFormat::Yaml => line(&node(value)?.yaml()),
+        OutputFormat::Csv => line(&node(value)?.csv()),
     }
     Ok(())
 }
 
-/// Writes a sentence in the form that was asked for.
+/// Prints a message in the requested format.
 ///
 /// # Errors
-/// As [`answer`].
-pub fn said(output: Output, message: &str) -> anyhow::Result<()> {
-    answer(output, &serde_json::json!({ "message": message }), || message.to_owned())
+/// See [`print_value`].
+pub fn print_message(output: OutputFormat, message: &str) -> anyhow::Result<()> {
+    print_value(output, &serde_json::json!({ "message": message }), || message.to_owned())
 }
 
-fn node(value: &impl Serialize) -> anyhow::Result<Node> {
+fn node(value: &impl Serialize) -> anyhow::Result<OrderedJson> {
     Ok(serde_json::from_str(&serde_json::to_string(value)?)?)
 }
 
-/// A table of everything that JSON has; moments in words.
-fn wide(node: &Node) -> String {
+/// Renders every JSON field as a table column, with timestamps formatted.
+fn wide(node: &OrderedJson) -> String {
     let (names, rows) = node.rows();
-    let is_moment = |name: &str| {
+    let is_timestamp = |name: &str| {
         let last = name.rsplit('.').next().unwrap_or_default();
         last.ends_with("_at") || matches!(last, "now" | "since" | "until" | "health_since")
     };
-    let shown = |name: &String, value: String| match value.parse::<Millis>() {
-        Ok(at) if is_moment(name) => moment_alone(at),
+    let rendered = |name: &String, value: String| match value.parse::<Millis>() {
+        Ok(at) if is_timestamp(name) => format_utc(at),
         _ => value,
     };
     let rows =
-        rows.into_iter().map(|row| names.iter().zip(row).map(|(name, value)| shown(name, value)).collect());
+        rows.into_iter().map(|row| names.iter().zip(row).map(|(name, value)| rendered(name, value)).collect());
     let columns: Vec<String> = names.iter().map(|name| name.to_uppercase().replace('_', " ")).collect();
     table(&columns.iter().map(String::as_str).collect::<Vec<_>>(), rows)
 }
 
-/// A table of these columns and rows.
+/// Renders a table.
 pub fn table(columns: &[&str], rows: impl IntoIterator<Item = Vec<String>>) -> String {
     let mut table = Table::new();
     table.load_style(NOTHING).set_content_arrangement(ContentArrangement::Disabled);
     table.set_header(columns.iter().copied());
     for row in rows {
-        // A row is a line, whatever stands in it.
-        table.add_row(row.iter().map(|cell| cut(&flat(cell), LONGEST)));
+        // Keep each row on one line, whatever it contains.
+        table.add_row(row.iter().map(|cell| truncate(&single_line(cell), MAX_CELL_CHARS)));
     }
     table.lines().map(|line| line.trim_end().to_owned()).collect::<Vec<_>>().join("\n")
 }
 
-/// A moment in UTC with its age.
+/// Formats a timestamp in UTC, with its age.
 #[must_use]
-pub fn moment(at: Millis, now: Millis) -> String {
-    format!("{} ({} ago)", moment_alone(at), age(now - at))
+pub fn format_timestamp(at: Millis, now: Millis) -> String {
+    format!("{} ({} ago)", format_utc(at), format_duration(now - at))
 }
 
-fn moment_alone(at: Millis) -> String {
+fn format_utc(at: Millis) -> String {
     let time = chrono::DateTime::from_timestamp_millis(at).unwrap_or_default();
     time.format("%Y-%m-%d %H:%M:%SZ").to_string()
 }
 
-/// A moment in UTC with its age, or a dash.
+/// Formats a timestamp in UTC with its age, or a dash for `None`.
 #[must_use]
-pub fn moment_or_dash(at: Option<Millis>, now: Millis) -> String {
-    at.map_or_else(|| "-".to_owned(), |at| moment(at, now))
+pub fn format_optional_timestamp(at: Option<Millis>, now: Millis) -> String {
+    at.map_or_else(|| "-".to_owned(), |at| format_timestamp(at, now))
 }
 
-/// Bytes in the unit that fits.
+/// Formats a byte count with a binary unit.
 #[must_use]
-#[allow(clippy::cast_precision_loss, reason = "three digits are shown")]
+#[allow(clippy::cast_precision_loss, reason = "only a few significant digits are shown")]
 pub fn size(bytes: i64) -> String {
     let units = ["B", "KiB", "MiB", "GiB", "TiB", "PiB"];
     let mut value = bytes.max(0) as f64;
@@ -139,44 +139,45 @@ pub fn size(bytes: i64) -> String {
     if unit == 0 { format!("{bytes} B") } else { format!("{value:.1} {}", units[unit]) }
 }
 
-/// A time that is foretold, in seconds, with its band: `~1h23m (1h06m to 1h50m)`; the end may be in no sight.
+/// Formats an estimate in seconds with its range, such as `~1h23m (1h06m to 1h50m)`. The range may
+/// have no upper bound.
 #[must_use]
-pub fn band(likely: i64, least: Option<i64>, most: Option<i64>) -> String {
-    let span = |seconds: i64| age(seconds * 1_000);
-    let most = most.map_or_else(|| "no end".to_owned(), span);
-    format!("~{} ({} to {most})", span(likely), span(least.unwrap_or_default()))
+pub fn format_estimate(likely: i64, lower: Option<i64>, upper: Option<i64>) -> String {
+    let span = |seconds: i64| format_duration(seconds * 1_000);
+    let upper = upper.map_or_else(|| "unknown".to_owned(), span);
+    format!("~{} ({} to {upper})", span(likely), span(lower.unwrap_or_default()))
 }
 
-/// `yes` or `no`.
+/// Returns `yes` or `no`.
 #[must_use]
 pub const fn yes_no(yes: bool) -> &'static str {
     if yes { "yes" } else { "no" }
 }
 
-/// A number of things in words: `1 row`, `1,200 rows`.
+/// Formats a count with its noun, such as `1 row` or `1,200 rows`.
 #[must_use]
-pub fn counted(many: u64, what: &str) -> String {
-    format!("{} {}", number(i64::try_from(many).unwrap_or(i64::MAX)), plural(many == 1, what))
+pub fn counted(count: u64, noun: &str) -> String {
+    format!("{} {}", format_number(i64::try_from(count).unwrap_or(i64::MAX)), pluralize(count == 1, noun))
 }
 
-/// A text in lines of at most so many characters, each after the first behind an indent; it breaks at spaces, and a
-/// word that is longer than a line has one of its own: nothing is lost.
+/// Wraps text at spaces to a maximum width and indents continuation lines. A longer word gets its
+/// own line and is not truncated.
 #[must_use]
-pub fn wrapped(text: &str, most: usize, indent: &str) -> String {
+pub fn wrap_text(text: &str, width: usize, indent: &str) -> String {
     let words = text.trim_start();
-    let (mut all, mut line) = (String::new(), text.strip_suffix(words).unwrap_or_default().to_owned());
+    let (mut result, mut line) = (String::new(), text.strip_suffix(words).unwrap_or_default().to_owned());
     for word in words.split_whitespace() {
-        let begun = !line.trim_start().is_empty();
-        if begun && line.chars().count() + 1 + word.chars().count() > most {
-            all.push_str(&line);
-            all.push('\n');
+        let has_content = !line.trim_start().is_empty();
+        if has_content && line.chars().count() + 1 + word.chars().count() > width {
+            result.push_str(&line);
+            result.push('\n');
             indent.clone_into(&mut line);
-        } else if begun {
+        } else if has_content {
             line.push(' ');
         }
         line.push_str(word);
     }
-    all + &line
+    result + &line
 }
 
 #[cfg(test)]
@@ -184,18 +185,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_goals_return_steers_no_terminal() {
+    fn escapes_control_characters_in_tables() {
         let reason = "gone\u{1b}]0;owned\u{7}\r\u{9b}2J \u{202e}txt";
-        let shown = table(&["REASON"], [vec![reason.to_owned()]]);
-        let shown = inert(&shown);
-        assert_eq!(shown, " REASON\n gone\\u001b]0;owned\\u0007 \\u009b2J \\u202etxt");
-        assert_eq!(inert("zwölf – ✓\nzwei"), "zwölf – ✓\nzwei");
+        let rendered = table(&["REASON"], [vec![reason.to_owned()]]);
+        let rendered = escape_control_chars(&rendered);
+        assert_eq!(rendered, " REASON\n gone\\u001b]0;owned\\u0007 \\u009b2J \\u202etxt");
+        assert_eq!(escape_control_chars("zwölf – ✓\nzwei"), "zwölf – ✓\nzwei");
     }
 
     #[test]
-    fn a_long_text_is_broken_at_spaces_and_nothing_of_it_is_lost() {
-        assert_eq!(wrapped("  one two three four", 9, "    "), "  one two\n    three\n    four");
-        assert_eq!(wrapped("  a-word-of-many-letters b", 9, "  "), "  a-word-of-many-letters\n  b");
+    fn wraps_at_spaces_without_truncating() {
+        assert_eq!(wrap_text("  one two three four", 9, "    "), "  one two\n    three\n    four");
+        assert_eq!(wrap_text("  a-word-of-many-letters b", 9, "  "), "  a-word-of-many-letters\n  b");
         assert_eq!(
             [counted(1, "row"), counted(0, "row"), counted(1_200, "row")],
             ["1 row", "0 rows", "1,200 rows"]
@@ -203,44 +204,44 @@ mod tests {
     }
 
     #[test]
-    fn ages_sizes_and_numbers_are_short() {
+    fn formats_ages_sizes_and_numbers() {
         assert_eq!(
-            [age(5_000), age(65_000), age(7_860_000), age(90_000_000)],
+            [format_duration(5_000), format_duration(65_000), format_duration(7_860_000), format_duration(90_000_000)],
             ["5s", "1m05s", "2h11m", "1d01h"]
         );
         assert_eq!([size(12), size(2048), size(10 << 30)], ["12 B", "2.0 KiB", "10.0 GiB"]);
-        assert_eq!([number(3412), number(12), number(1_234_567)], ["3,412", "12", "1,234,567"]);
-        assert_eq!(cut("abcdef", 4), "abc…");
+        assert_eq!([format_number(3412), format_number(12), format_number(1_234_567)], ["3,412", "12", "1,234,567"]);
+        assert_eq!(truncate("abcdef", 4), "abc…");
     }
 
     #[test]
-    fn what_is_foretold_has_its_band() {
-        assert_eq!(band(4_980, Some(4_000), Some(6_600)), "~1h23m (1h06m to 1h50m)");
-        assert_eq!(band(40, Some(12), None), "~40s (12s to no end)");
+    fn formats_estimate_with_range() {
+        assert_eq!(format_estimate(4_980, Some(4_000), Some(6_600)), "~1h23m (1h06m to 1h50m)");
+        assert_eq!(format_estimate(40, Some(12), None), "~40s (12s to unknown)");
     }
 
     #[test]
-    fn a_moment_is_utc_with_its_age() {
-        assert_eq!(moment(0, 60_000), "1970-01-01 00:00:00Z (1m00s ago)");
+    fn formats_timestamp_as_utc_with_age() {
+        assert_eq!(format_timestamp(0, 60_000), "1970-01-01 00:00:00Z (1m00s ago)");
     }
 
     #[test]
-    fn a_name_that_would_act_on_a_terminal_is_written_out() {
-        assert_eq!(inert("a\u{1b}[2J\u{9b}31m\u{7f}\nb"), "a\\u001b[2J\\u009b31m\\u007f\nb");
-        assert_eq!(table(&["A"], [vec!["x\nSTUCK".to_owned()]]).lines().count(), 2, "a row is a line");
+    fn sanitizes_and_truncates_untrusted_cells() {
+        assert_eq!(escape_control_chars("a\u{1b}[2J\u{9b}31m\u{7f}\nb"), "a\\u001b[2J\\u009b31m\\u007f\nb");
+        assert_eq!(table(&["A"], [vec!["x\nSTUCK".to_owned()]]).lines().count(), 2, "a row must stay on one line");
         assert!(table(&["A"], [vec!["x".repeat(1 << 20)]]).len() < 1_500);
     }
 
     #[test]
-    fn a_wide_table_has_every_field_and_moments_in_words() {
-        let answer = serde_json::json!({ "all": [{ "name": "a", "opened_at": 60_000 }] });
-        let text = wide(&node(&answer).unwrap());
+    fn wide_table_shows_all_fields_and_formats_timestamps() {
+        let response = serde_json::json!({ "all": [{ "name": "a", "opened_at": 60_000 }] });
+        let text = wide(&node(&response).unwrap());
         let words: Vec<_> = text.split_whitespace().collect();
         assert_eq!(words, ["NAME", "OPENED", "AT", "a", "1970-01-01", "00:01:00Z"]);
     }
 
     #[test]
-    fn tables_have_no_trailing_blanks() {
+    fn tables_have_no_trailing_whitespace() {
         let text = table(&["A", "B"], [vec!["1".to_owned(), String::new()]]);
         assert!(text.lines().all(|line| line == line.trim_end()), "{text:?}");
     }

@@ -1,41 +1,43 @@
-//! What helps where fewer fileservers can take a copy than copies are wanted.
+//! Hints for repositories whose replication factor exceeds the number of eligible fileservers.
 
 use super::args::slips::shell;
 use crate::database::report::BacklogRow;
-use crate::model::amount::counted;
+use crate::model::humanize::format_count;
 use crate::model::finding::Deferral;
 
-/// Of a repository that was just made: the cause, and what helps.
+/// Explains why a new repository is under-replicated and how to fix it.
 #[must_use]
-pub fn too_few(name: &str, able: u32, wanted: u32) -> String {
+pub fn too_few_fileservers(name: &str, eligible: u32, replication_factor: u32) -> String {
     format!(
-        "{} are wanted and {} can take one: {}",
-        counted(wanted, "copy"),
-        counted(able, "fileserver"),
-        more(name, able, wanted)
+        "{} requested but only {} can store one: {}",
+        format_count(replication_factor, "copy"),
+        format_count(eligible, "fileserver"),
+        add_fileservers_hint(name, eligible, replication_factor)
     )
 }
 
-/// What a finding's repair does, or waits for, and what helps where every fileserver has a good copy already.
+/// Describes what a finding's repair is doing or waiting for. Adds a hint if every fileserver
+/// already has a healthy replica.
 #[must_use]
 pub fn waits_for(row: &BacklogRow) -> String {
     let waits = row.waits_for();
-    all_have_one(row).map_or_else(|| waits.to_owned(), |remedy| format!("{waits}; {remedy}"))
+    placement_hint(row).map_or_else(|| waits.to_owned(), |remedy| format!("{waits}; {remedy}"))
 }
 
-/// A copy that is there and does not count needs another remedy, so the goal's count must be that of the fileservers.
-fn all_have_one(row: &BacklogRow) -> Option<String> {
-    let (copies, wanted) = row.reason.as_deref()?.strip_suffix(" copies")?.split_once(" of ")?;
-    let (copies, wanted): (u32, u32) = (copies.parse().ok()?, wanted.parse().ok()?);
-    let causes = vec![("with the repository on it".to_owned(), copies)];
-    let is_all = row.waits_for() == Deferral::NoDestination { causes }.to_string();
-    (is_all && copies < wanted).then(|| more(row.repository.as_deref().unwrap_or("NAME"), copies, wanted))
+/// Returns the hint only if the goal's replica count equals the number of fileservers. A replica
+/// that exists but does not count needs a different fix.
+fn placement_hint(row: &BacklogRow) -> Option<String> {
+    let (replicas, replication_factor) = row.reason.as_deref()?.strip_suffix(" copies")?.split_once(" of ")?;
+    let (replicas, replication_factor): (u32, u32) = (replicas.parse().ok()?, replication_factor.parse().ok()?);
+    let causes = vec![("already storing the repository".to_owned(), replicas)];
+    let is_only_cause = row.waits_for() == Deferral::NoDestination { causes }.to_string();
+    (is_only_cause && replicas < replication_factor).then(|| add_fileservers_hint(row.repository.as_deref().unwrap_or("NAME"), replicas, replication_factor))
 }
 
-fn more(name: &str, able: u32, wanted: u32) -> String {
-    let lacking = wanted.saturating_sub(able);
-    let fileservers = if lacking == 1 { "a fileserver".to_owned() } else { counted(lacking, "fileserver") };
-    format!("add {fileservers}, or `trued repo set-replicas {} {able}`", shell(name))
+fn add_fileservers_hint(name: &str, eligible: u32, replication_factor: u32) -> String {
+    let shortfall = replication_factor.saturating_sub(eligible);
+    let fileservers = if shortfall == 1 { "a fileserver".to_owned() } else { format_count(shortfall, "fileserver") };
+    format!("add {fileservers}, or `trued repo set-replicas {} {eligible}`", shell(name))
 }
 
 #[cfg(test)]
@@ -43,7 +45,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_copy_that_no_fileserver_is_left_for_is_told_with_what_helps() {
+    fn suggests_fix_when_no_fileserver_is_eligible() {
         let row = |reason: &str, waits: &str| -> BacklogRow {
             let row = serde_json::json!({
                 "id": 7, "goal": "replicas-suffice", "subject": "repository:1", "repository": "one",
@@ -52,12 +54,12 @@ mod tests {
             });
             serde_json::from_value(row).unwrap()
         };
-        let full = "no fileserver may take the copy: 2 with the repository on it";
-        let helps = "add a fileserver, or `trued repo set-replicas one 2`";
-        assert_eq!(waits_for(&row("2 of 3 copies", full)), format!("{full}; {helps}"));
-        assert_eq!(waits_for(&row("1 of 3 copies", full)), full, "one of the two does not count");
+        let full = "no fileserver is eligible for the replica: 2 already storing the repository";
+        let hint = "add a fileserver, or `trued repo set-replicas one 2`";
+        assert_eq!(waits_for(&row("2 of 3 copies", full)), format!("{full}; {hint}"));
+        assert_eq!(waits_for(&row("1 of 3 copies", full)), full, "one of the two replicas does not count");
         let other = format!("{full}, 1 not online");
         assert_eq!(waits_for(&row("2 of 3 copies", &other)), other);
-        assert!(too_few("one", 2, 4).ends_with("add 2 fileservers, or `trued repo set-replicas one 2`"));
+        assert!(too_few_fileservers("one", 2, 4).ends_with("add 2 fileservers, or `trued repo set-replicas one 2`"));
     }
 }

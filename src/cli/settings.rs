@@ -1,154 +1,154 @@
-//! `trued config`, and reading the configuration for every command that needs it.
+//! `trued config`, and configuration loading for all commands.
 
-use super::args::{ConfigCommand, ConfigVerb, Global};
-use super::failure::{Exit, Failure};
+use super::args::{ConfigCommand, ConfigSubcommand, GlobalArgs};
+use super::failure::{Exit, CliError};
 use super::output;
 use crate::config::value::mask_url;
-use crate::config::{Config, ConfigError, GoalSetting, Layers};
-use crate::goal::setting::Setting;
+use crate::config::{Config, ConfigError, ConfiguredGoalOverride, ConfigLayers};
+use crate::goal::overrides::GoalOverride;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 
 pub mod goals;
-mod reached;
+mod connectivity;
 
-/// Where a system's own configuration is.
-const SYSTEM: &str = "/etc/trued/trued.toml";
+/// Path of the system-wide configuration file.
+const SYSTEM_CONFIG_PATH: &str = "/etc/trued/trued.toml";
 
-/// Some commands read the configuration more than once; what does nothing in it is told once.
-static TOLD: Once = Once::new();
+/// Ensures that warnings are logged once, although some commands load the configuration repeatedly.
+static WARNINGS_LOGGED: Once = Once::new();
 
-/// The layers below the flags.
+/// Loads the configuration from files and the environment, without flags.
 ///
 /// # Errors
-/// On the first thing that is wrong.
-pub fn layers(global: &Global) -> anyhow::Result<Layers> {
+/// Returns the first configuration error.
+pub fn layers(global: &GlobalArgs) -> anyhow::Result<ConfigLayers> {
     let layers = read(global)?;
-    TOLD.call_once(|| {
-        layers.strays().for_each(|(_, why)| tracing::warn!("{why}"));
-        layers.numbered().iter().for_each(|why| tracing::warn!("{why}"));
+    WARNINGS_LOGGED.call_once(|| {
+        layers.unknown_variables().for_each(|(_, warning)| tracing::warn!("{warning}"));
+        layers.weekday_warnings().iter().for_each(|warning| tracing::warn!("{warning}"));
     });
     Ok(layers)
 }
 
-/// The names of what has changed in the configuration since it was read.
+/// Returns the keys whose values have changed since `since` was loaded.
 ///
 /// # Errors
-/// When it is wrong now.
-pub fn changed(global: &Global, since: &Layers) -> Result<Vec<String>, ConfigError> {
+/// Fails if the current configuration is invalid.
+pub fn changed_keys(global: &GlobalArgs, since: &ConfigLayers) -> Result<Vec<String>, ConfigError> {
     let now = read(global)?.with_flags_of(since);
     Config::from_layers(&now)?;
-    Ok(since.changed(&now))
+    Ok(since.changed_keys(&now))
 }
 
-/// Where traces go, for whoever sets up what tells of everything else. Nowhere if the configuration is wrong: the
-/// command will say so when it reads it.
+/// Returns the trace collector URL for telemetry setup. Returns `None` for an invalid
+/// configuration, which the command reports later.
 #[must_use]
-pub fn traces(global: &Global) -> Option<String> {
-    read(global).ok().map(|layers| layers.text("telemetry.otlp")).filter(|to| !to.is_empty())
+pub fn trace_endpoint(global: &GlobalArgs) -> Option<String> {
+    read(global).ok().map(|layers| layers.text("telemetry.otlp")).filter(|endpoint| !endpoint.is_empty())
 }
 
-fn read(global: &Global) -> Result<Layers, ConfigError> {
-    // A name or value that is not text cannot be a key of ours: it is passed over, not refused.
+fn read(global: &GlobalArgs) -> Result<ConfigLayers, ConfigError> {
+    // Skip variables that are not UTF-8, since they cannot be configuration keys.
     let environment = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-    Layers::load(Path::new(SYSTEM), global.config.as_deref(), environment)
+    ConfigLayers::load(Path::new(SYSTEM_CONFIG_PATH), global.config.as_deref(), environment)
 }
 
-/// Layers with flags over them; those not given are passed over.
+/// Loads the configuration and applies the flags that were given.
 ///
 /// # Errors
-/// On the first thing that is wrong.
+/// Returns the first configuration error.
 pub fn with_flags(
-    global: &Global,
+    global: &GlobalArgs,
     flags: &[(&str, &str, Option<String>)],
-) -> anyhow::Result<(Layers, Config)> {
+) -> anyhow::Result<(ConfigLayers, Config)> {
     let mut layers = layers(global)?;
     for (flag, key, value) in flags {
         if let Some(value) = value {
-            layers.flag(flag, key, value)?;
+            layers.set_flag(flag, key, value)?;
         }
     }
     let config = Config::from_layers(&layers)?;
     Ok((layers, config))
 }
 
-/// The database that flags or the configuration name, for commands that need one.
+/// Returns the database URL from the flag or the configuration.
 ///
 /// # Errors
-/// When none is named.
-pub fn database_url(global: &Global, flag: Option<&str>) -> anyhow::Result<String> {
+/// Fails if no database is configured.
+pub fn database_url(global: &GlobalArgs, flag: Option<&str>) -> anyhow::Result<String> {
     let (_, config) = with_flags(global, &[("--database-url", "database.url", flag.map(ToOwned::to_owned))])?;
-    required(config.database_url)
+    require_database_url(config.database_url)
 }
 
-/// The URL, if it is one.
+/// Returns `url` if it is not empty.
 ///
 /// # Errors
-/// When none is named.
-pub fn required(url: String) -> anyhow::Result<String> {
+/// Fails if no database is configured.
+pub fn require_database_url(url: String) -> anyhow::Result<String> {
     if url.is_empty() {
-        return Err(Failure::usage("no database is named")
-            .hint("give --database-url, TRUED_DATABASE__URL, or database.url in the configuration")
+        return Err(CliError::usage("no database is configured")
+            .hint("set --database-url, TRUED_DATABASE__URL, or database.url in the configuration")
             .into());
     }
     Ok(url)
 }
 
-/// A directory of shipped files: as configured, else (for the default) beside the program's own sources or
-/// where a package puts it.
+/// Locates a directory of built-in files. If the default path does not exist, searches the
+/// executable's ancestors and then `/usr/share/trued`.
 #[must_use]
-pub fn shipped(layers: &Layers, key: &str, configured: &Path) -> PathBuf {
+pub fn locate_builtin_directory(layers: &ConfigLayers, key: &str, configured: &Path) -> PathBuf {
     if !layers.is_default(key) || configured.is_dir() {
         return configured.to_owned();
     }
-    let program = std::env::current_exe().unwrap_or_default();
-    let beside = program.ancestors().skip(1).take(4).map(|above| above.join(configured));
-    beside
+    let executable = std::env::current_exe().unwrap_or_default();
+    let candidates = executable.ancestors().skip(1).take(4).map(|ancestor| ancestor.join(configured));
+    candidates
         .chain([Path::new("/usr/share/trued").join(configured)])
         .find(|path| path.is_dir())
         .unwrap_or_else(|| configured.to_owned())
 }
 
-/// `trued config check` and `show`.
+/// Runs `trued config check` or `trued config show`.
 ///
 /// # Errors
-/// When something is wrong.
-pub async fn run(global: &Global, ask: &ConfigCommand) -> anyhow::Result<Exit> {
+/// Fails if the configuration is invalid.
+pub async fn run(global: &GlobalArgs, args: &ConfigCommand) -> anyhow::Result<Exit> {
     let layers = layers(global)?;
     let config = Config::from_layers(&layers)?;
-    match &ask.verb {
-        ConfigVerb::Check { connect } => {
-            if !layers.numbered().is_empty() {
-                return Err(Failure::usage(layers.numbered().join("; ")).into());
+    match &args.verb {
+        ConfigSubcommand::Check { connect } => {
+            if !layers.weekday_warnings().is_empty() {
+                return Err(CliError::usage(layers.weekday_warnings().join("; ")).into());
             }
             goals::check(global, &config)?;
-            let given = layers.shown().iter().filter(|(key, ..)| !layers.is_default(key.name)).count();
-            let mut message = format!("the configuration is good; {given} keys are not at their default");
+            let set_count = layers.display_values().iter().filter(|(key, ..)| !layers.is_default(key.name)).count();
+            let mut message = format!("the configuration is valid; {set_count} keys are set");
             if *connect {
-                let answers = Box::pin(reached::all(&config)).await?;
-                message = format!("{message}; {answers}");
+                let connectivity = Box::pin(connectivity::check_all(&config)).await?;
+                message = format!("{message}; {connectivity}");
             }
-            output::said(global.output, &message)?;
+            output::print_message(global.output, &message)?;
         }
-        ConfigVerb::Show { origin } => show(global, &layers, *origin)?,
+        ConfigSubcommand::Show { origin } => show(global, &layers, *origin)?,
     }
     Ok(Exit::Done)
 }
 
-/// What the configuration sets over a goal.
+/// Converts a goal override from the configuration to a [`GoalOverride`].
 #[must_use]
-pub fn setting(one: GoalSetting) -> Setting {
-    Setting { goal: one.goal, name: one.name, value: one.value, origin: one.origin }
+pub fn setting(configured: ConfiguredGoalOverride) -> GoalOverride {
+    GoalOverride { goal: configured.goal, name: configured.name, value: configured.value, origin: configured.origin }
 }
 
-fn show(global: &Global, layers: &Layers, origins: bool) -> anyhow::Result<()> {
-    let keys = layers.shown().into_iter().map(|(key, value, origin)| (key.name.to_owned(), value, origin));
+fn show(global: &GlobalArgs, layers: &ConfigLayers, origins: bool) -> anyhow::Result<()> {
+    let keys = layers.display_values().into_iter().map(|(key, value, origin)| (key.name.to_owned(), value, origin));
     let databases = layers
         .databases()
         .map(|(name, url, origin)| (format!("databases.{name}.url"), mask_url(url), origin.clone()));
-    let shown: Vec<_> = keys.chain(databases).chain(layers.webhooks_shown()).collect();
-    let json: serde_json::Map<_, _> = shown
+    let entries: Vec<_> = keys.chain(databases).chain(layers.webhook_display_values()).collect();
+    let json: serde_json::Map<_, _> = entries
         .iter()
         .map(|(name, value, origin)| {
             let value = if origins {
@@ -159,8 +159,8 @@ fn show(global: &Global, layers: &Layers, origins: bool) -> anyhow::Result<()> {
             (name.clone(), value)
         })
         .collect();
-    output::answer(global.output, &json, || {
-        let lines = shown.iter().map(|(name, value, origin)| {
+    output::print_value(global.output, &json, || {
+        let lines = entries.iter().map(|(name, value, origin)| {
             let line = format!("{name} = {value:?}");
             if origins { format!("{line:<50} # {origin}") } else { line }
         });

@@ -1,54 +1,56 @@
-//! `trued status`: the fleet at a glance, in 80 columns and 24 lines.
+//! `trued status`: a fleet summary that fits in 80 columns and 24 lines.
 
-use super::args::{Glance, Global};
-use super::client::Client;
-use super::copied::command;
+use super::args::{StatusArgs, GlobalArgs};
+use super::client::ApiClient;
+use super::command_hint::command;
 use super::failure::Exit;
-use super::output::{self, age, band, counted, cut, number, wrapped};
+use super::output::{self, format_duration, format_estimate, counted, truncate, format_number, wrap_text};
 use super::watch::watch;
 use crate::clock;
-use crate::http::codes::muted;
-use crate::http::shapes::{
-    Ahead, BrakeRow, ForecastRow, GoalRow, HealthCode, MutedCode, PressureRow, Status, stands_out,
+use crate::http::health_checks::muted;
+use crate::http::types::{
+    BacklogForecast, CircuitBreakerStatus, GoalForecast, GoalSummary, HealthCode, MutedCode, BackpressureStatus, FleetStatus, needs_attention,
 };
 use crate::model::Millis;
 use crate::model::goal::GoalState;
 use std::fmt::Write as _;
 
 mod fleet;
-mod glance;
+mod layout;
 
-use glance::List;
+use layout::DetailList;
 
-/// Columns of the smallest terminal.
+/// Width of the smallest supported terminal.
 const WIDTH: usize = 80;
-/// Its lines, but one for the prompt.
+/// Height of the smallest supported terminal, less one line for the prompt.
 const HEIGHT: usize = 23;
 
-/// Codes of what trued runs on, of what is set for it, and of pushes: no other line tells of them.
-const TOLD: [&str; 5] = ["SQL_AWAY", "REDIS_AWAY", "REPAIR_INVALID", "SETTING_UNFIT", "PUSHES_FAILING"];
+/// Health codes that are printed in detail because no other line covers them: dependencies,
+/// configuration and pushes.
+const DETAILED_CODES: [&str; 5] = ["SQL_AWAY", "REDIS_AWAY", "REPAIR_INVALID", "SETTING_UNFIT", "PUSHES_FAILING"];
 
-/// Runs it.
+/// Runs `trued status`.
 ///
 /// # Errors
-/// When nobody answers.
-pub async fn run(global: &Global, ask: &Glance) -> anyhow::Result<Exit> {
-    let client = Client::new(global)?;
-    let look = async || client.get::<Status>(&["status"], &[]).await;
-    let whole = |words: &str| command(global, words);
-    let text = |status: &Status| render(status, clock::now(), ask.all, &whole);
-    if ask.watch.watch {
-        return watch(global, &ask.watch, look, |status| text(status).trim_end().to_owned()).await;
+/// Fails if the API is unreachable.
+pub async fn run(global: &GlobalArgs, args: &StatusArgs) -> anyhow::Result<Exit> {
+    let client = ApiClient::new(global)?;
+    let fetch = async || client.get::<FleetStatus>(&["status"], &[]).await;
+    let format_command = |arguments: &str| command(global, arguments);
+    let text = |status: &FleetStatus| render(status, clock::now(), args.all, &format_command);
+    if args.watch.watch {
+        return watch(global, &args.watch, fetch, |status| text(status).trim_end().to_owned()).await;
     }
-    let status = look().await?;
-    output::answer(global.output, &status, || text(&status))?;
-    Ok(exit(&status))
+    let status = fetch().await?;
+    output::print_value(global.output, &status, || text(&status))?;
+    Ok(exit_code(&status))
 }
 
-/// 7 when a goal is unknown or does not run, or the database takes no evaluation, else 3 when findings are open.
-fn exit(status: &Status) -> Exit {
-    let is_unknown = |goal: &GoalRow| goal.no_version || goal.state == GoalState::Unknown;
-    if nothing_known(status) || status.goals.iter().any(is_unknown) {
+/// Returns 7 if a goal is unknown or inactive or the database cannot record evaluations, and
+/// otherwise 3 if findings are open.
+fn exit_code(status: &FleetStatus) -> Exit {
+    let is_unknown = |goal: &GoalSummary| goal.no_version || goal.state == GoalState::Unknown;
+    if is_database_down(status) || status.goals.iter().any(is_unknown) {
         return Exit::Unknown;
     }
     if status.backlog.total > 0 || status.goals.iter().any(|goal| goal.state == GoalState::Unmet) {
@@ -57,183 +59,184 @@ fn exit(status: &Status) -> Exit {
     Exit::Done
 }
 
-/// Whether it is unmet, and a warning that may be muted and is not.
-fn warns(status: &Status, goal: &GoalRow) -> bool {
-    let warning = muted::of_goal(&goal.name);
-    let is_quiet = status.health.muted.iter().any(|mute| mute.code == warning);
-    goal.state == GoalState::Unmet && !is_quiet && muted::never(&warning).is_none()
+/// Whether the goal is unmet and its warning can be muted but is not.
+fn has_mutable_warning(status: &FleetStatus, goal: &GoalSummary) -> bool {
+    let warning = muted::goal_mute_name(&goal.name);
+    let is_muted = status.health.muted.iter().any(|mute| mute.code == warning);
+    goal.state == GoalState::Unmet && !is_muted && muted::unmutable_code(&warning).is_none()
 }
 
-/// Whether what is said of goals is of another time: no evaluation can be written.
-fn nothing_known(status: &Status) -> bool {
+/// Whether goal states are out of date because evaluations cannot be recorded.
+fn is_database_down(status: &FleetStatus) -> bool {
     status.health.codes.iter().any(|code| code == "SQL_AWAY")
 }
 
-/// `whole` makes a command of its words, so that it works where it is copied to.
-fn render(status: &Status, now: Millis, all: bool, whole: &dyn Fn(&str) -> String) -> String {
-    let lines = [Some(health(status, now)), Some(goals(status)), Some(backlog(status)), ahead(status)];
+/// Renders the status. `format_command` builds a full command line that can be pasted into a shell.
+fn render(status: &FleetStatus, now: Millis, all: bool, format_command: &dyn Fn(&str) -> String) -> String {
+    let lines = [Some(health(status, now)), Some(goals(status)), Some(backlog(status)), backlog_forecast(status)];
     let lines = lines.into_iter().flatten().chain([fleet::fileservers(status)]);
-    let mut text: String = lines.map(|one| line(&one)).collect();
-    text.extend(fleet::parts(status, now).into_iter().map(|lines| lines + "\n"));
-    let mut lists = details(status, now, whole);
-    let gone = if all { 0 } else { glance::fit(&mut lists, HEIGHT.saturating_sub(text.lines().count())) };
+    let mut text: String = lines.map(|item| line(&item)).collect();
+    text.extend(fleet::components(status, now).into_iter().map(|lines| lines + "\n"));
+    let mut lists = details(status, now, format_command);
+    let omitted = if all { 0 } else { layout::fit(&mut lists, HEIGHT.saturating_sub(text.lines().count())) };
     text.extend(lists.concat());
-    if gone > 0 {
-        let _ = writeln!(text, "  → {} # {gone} more", whole("status --all"));
+    if omitted > 0 {
+        let _ = writeln!(text, "  → {} # {omitted} more", format_command("status --all"));
     }
     text
 }
 
-/// One line, cut where it is longer.
+/// Truncates text to one terminal line.
 fn line(text: &str) -> String {
-    cut(text.trim_end(), WIDTH) + "\n"
+    truncate(text.trim_end(), WIDTH) + "\n"
 }
 
-/// Whole, in as many lines as it takes, beside a word in the first column.
+/// Wraps text without truncation, with a label in the first column.
 fn labelled(label: &str, text: &str) -> String {
     const COLUMN: &str = "            ";
-    let lines = wrapped(&format!("{COLUMN}{text}"), WIDTH, COLUMN);
+    let lines = wrap_text(&format!("{COLUMN}{text}"), WIDTH, COLUMN);
     format!("{label}{}\n", lines.get(label.len()..).unwrap_or_default())
 }
 
-/// All that stands below the first lines.
-fn details(status: &Status, now: Millis, whole: &dyn Fn(&str) -> String) -> Vec<List> {
-    let shown = |goal: &&GoalRow| goal.state != GoalState::Met || goal.error.is_some() || stands_out(goal);
-    let mut goals: Vec<_> = status.goals.iter().filter(shown).collect();
+/// Builds the detail lists that follow the summary lines.
+fn details(status: &FleetStatus, now: Millis, format_command: &dyn Fn(&str) -> String) -> Vec<DetailList> {
+    let needs_attention = |goal: &&GoalSummary| goal.state != GoalState::Met || goal.error.is_some() || needs_attention(goal);
+    let mut goals: Vec<_> = status.goals.iter().filter(needs_attention).collect();
     goals.sort_by_key(|goal| (goal.file_error.is_none(), goal.error.is_none(), goal.state == GoalState::Met));
-    let mut brakes: Vec<_> = status.brakes.iter().collect();
-    brakes.sort_by_key(|brake| !brake.holds);
-    let brakes = status.pressure.iter().map(slowed).chain(brakes.into_iter().map(held));
-    let codes = |these: &'static [&str]| {
-        status.health.details.iter().filter(|one| these.contains(&one.code.as_str()))
+    let mut breakers: Vec<_> = status.breakers.iter().collect();
+    breakers.sort_by_key(|breaker| !breaker.tripped);
+    let breakers = status.backpressure.iter().map(format_backpressure).chain(breakers.into_iter().map(blocked));
+    let codes = |selected: &'static [&str]| {
+        status.health.details.iter().filter(|item| selected.contains(&item.code.as_str()))
     };
-    let told = |one: &HealthCode| {
-        wrapped(&format!("  {}: {}", one.code, one.sentence), WIDTH, "    ") + "\n" + &remedy(one)
+    let format_code = |item: &HealthCode| {
+        wrap_text(&format!("  {}: {}", item.code, item.message), WIDTH, "    ") + "\n" + &format_hint(item)
     };
     vec![
-        goals.into_iter().map(|one| goal(status, one, now)).collect(),
-        tips(status, whole),
-        status.fileservers.iter().filter_map(fleet::away).map(|one| line(&one)).collect(),
-        status.drains.iter().filter_map(fleet::emptied).map(|one| line(&one)).collect(),
-        codes(&TOLD).map(told).collect(),
-        brakes.map(|one| labelled("BRAKE", &one)).collect(),
-        codes(&["GOAL_BRAKED"]).map(remedy).collect(),
+        goals.into_iter().map(|item| goal(status, item, now)).collect(),
+        tips(status, format_command),
+        status.fileservers.iter().filter_map(fleet::format_unreachable).map(|item| line(&item)).collect(),
+        status.drains.iter().filter_map(fleet::format_drain_eta).map(|item| line(&item)).collect(),
+        codes(&DETAILED_CODES).map(format_code).collect(),
+        breakers.map(|item| labelled("BRAKE", &item)).collect(),
+        codes(&["GOAL_BRAKED"]).map(format_hint).collect(),
         status.health.muted.iter().map(|mute| line(&muted(mute, now))).collect(),
         status.notes.iter().map(|note| labelled("NOTE", note)).collect(),
         stuck(status.backlog.stuck).into_iter().collect(),
     ]
 }
 
-/// A goal that is not simply met: its state, its file, its pause.
-fn goal(status: &Status, goal: &GoalRow, now: Millis) -> String {
-    // What was foretold before a pause does not come true during it.
-    let forecast = status.forecasts.iter().find(|one| one.goal == goal.name && !goal.is_paused());
-    let told = forecast.map(foretold).unwrap_or_default();
-    let mut text = wrapped(&format!("{}{told}", trouble(goal)), WIDTH, "    ") + "\n";
+/// Formats the state, file error and pause of a goal that needs attention.
+fn goal(status: &FleetStatus, goal: &GoalSummary, now: Millis) -> String {
+    // A forecast does not apply while the goal is paused.
+    let forecast = status.forecasts.iter().find(|item| item.goal == goal.name && !goal.is_paused());
+    let forecast_text = forecast.map(format_forecast).unwrap_or_default();
+    let mut text = wrap_text(&format!("{}{forecast_text}", format_goal_state(goal)), WIDTH, "    ") + "\n";
     if let Some(error) = &goal.file_error {
-        // Whole: the place and the code are what it is for.
-        let what = if goal.no_version {
-            "its file does not check, and no version of it runs"
+        // Do not truncate: the location and code are the useful parts.
+        let description = if goal.no_version {
+            "invalid file; no version is active"
         } else {
-            "its file is not what runs"
+            "invalid file; using the previous version"
         };
-        let _ = writeln!(text, "{}", wrapped(&format!("    {what}: {error}"), WIDTH, "      "));
+        let _ = writeln!(text, "{}", wrap_text(&format!("    {description}: {error}"), WIDTH, "      "));
     }
     if let Some(pause) = &goal.paused {
-        let until = pause.until.map_or(String::new(), |until| format!(" for {}", age(until - now)));
-        let what = if pause.holds_nothing { "no repair, so nothing is held; paused" } else { "PAUSED" };
-        text += &line(&format!("    {what}{until} by {}: {}", pause.by, pause.reason));
+        let until = pause.until.map_or(String::new(), |until| format!(" for {}", format_duration(until - now)));
+        let description = if pause.no_effect { "no repair to block; paused" } else { "PAUSED" };
+        text += &line(&format!("    {description}{until} by {}: {}", pause.by, pause.reason));
     }
     text
 }
 
-fn stuck(many: i64) -> Option<String> {
-    let need = if many == 1 { "needs" } else { "need" };
-    (many > 0).then(|| line(&format!("STUCK       {many} {need} a person → trued backlog --state stuck")))
+fn stuck(count: i64) -> Option<String> {
+    let need = if count == 1 { "needs" } else { "need" };
+    (count > 0).then(|| line(&format!("STUCK       {count} {need} an operator → trued backlog --state stuck")))
 }
 
-/// Which command tells more, where there is more: of the first goal that has it, so that it can be copied.
-fn tips(status: &Status, whole: &dyn Fn(&str) -> String) -> List {
-    let first = |is_meant: fn(&Status, &GoalRow) -> bool| {
-        status.goals.iter().find(|goal| is_meant(status, goal)).map(|goal| goal.name.as_str())
+/// Suggests commands that show more detail. Each names the first applicable goal, so that it can be
+/// pasted.
+fn tips(status: &FleetStatus, format_command: &dyn Fn(&str) -> String) -> DetailList {
+    let first = |predicate: fn(&FleetStatus, &GoalSummary) -> bool| {
+        status.goals.iter().find(|goal| predicate(status, goal)).map(|goal| goal.name.as_str())
     };
-    let found = first(|_, goal| goal.findings > 0).map(|name| whole(&format!("goal run {name}")));
+    let found = first(|_, goal| goal.findings > 0).map(|name| format_command(&format!("goal run {name}")));
     let warning =
-        first(warns).map(|name| whole(&format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT")));
-    let failed = first(|_, goal| goal.error.is_some()).map(|name| whole(&format!("goal show {name}")));
-    // Goals without a repair only list what they find: the backlog has none of it.
-    let repairs = (found.is_some() && status.backlog.total > 0).then(|| whole("backlog"));
+        first(has_mutable_warning).map(|name| format_command(&format!("health mute GOAL_UNMET:{name} --for 2h --reason TEXT")));
+    let failed = first(|_, goal| goal.error.is_some()).map(|name| format_command(&format!("goal show {name}")));
+    // Findings of goals without a repair are not in the backlog.
+    let repairs = (found.is_some() && status.backlog.total > 0).then(|| format_command("backlog"));
     let all = [
-        (found, "its findings"),
-        (repairs, "those to repair"),
-        (warning, "no warning of it"),
-        (failed, "its error, whole"),
+        (found, "show findings"),
+        (repairs, "show pending repairs"),
+        (warning, "mute the warning"),
+        (failed, "show the full error"),
     ];
-    all.into_iter().filter_map(|(command, what)| Some(tip(&command?, what))).collect()
+    all.into_iter().filter_map(|(command, description)| Some(tip(&command?, description))).collect()
 }
 
-/// A command and what it is for, which a shell passes over where the line is copied; where both have no room in a line,
-/// the command stays whole.
-fn tip(command: &str, what: &str) -> String {
-    let line = format!("  → {command} # {what}\n");
-    if line.trim_end().chars().count() <= WIDTH { line } else { format!("  → {command}\n    {what}\n") }
+/// Formats a command with its purpose as a shell comment. If both do not fit on one line, the
+/// purpose moves to the next.
+fn tip(command: &str, description: &str) -> String {
+    let line = format!("  → {command} # {description}\n");
+    if line.trim_end().chars().count() <= WIDTH { line } else { format!("  → {command}\n    {description}\n") }
 }
 
-fn remedy(one: &HealthCode) -> String {
-    wrapped(&format!("  → {}", one.hint), WIDTH, "    ") + "\n"
+fn format_hint(item: &HealthCode) -> String {
+    wrap_text(&format!("  → {}", item.hint), WIDTH, "    ") + "\n"
 }
 
-fn slowed(pressure: &PressureRow) -> String {
-    let PressureRow { name, pace, round_trip_ms, .. } = pressure;
-    let answer = round_trip_ms.map_or_else(String::new, |ms| format!(": SQL answers in {ms} ms"));
-    format!("{name} holds dispatch and evaluation at {pace} %{answer}")
+fn format_backpressure(pressure: &BackpressureStatus) -> String {
+    let BackpressureStatus { name, rate_percent: rate, round_trip_ms, .. } = pressure;
+    let latency = round_trip_ms.map_or_else(String::new, |ms| format!(": database latency is {ms} ms"));
+    format!("{name} throttles dispatch and evaluation to {rate} %{latency}")
 }
 
-fn held(brake: &BrakeRow) -> String {
-    let BrakeRow { name, reason, held, .. } = brake;
-    if brake.holds {
-        return format!("{name} holds {}: {reason}", number(*held));
+fn blocked(breaker: &CircuitBreakerStatus) -> String {
+    let CircuitBreakerStatus { name, reason, held: blocked, .. } = breaker;
+    if breaker.tripped {
+        return format!("{name} blocks {}: {reason}", format_number(*blocked));
     }
-    format!("{name} was released by a person: {reason}")
+    format!("{name} was approved by an operator: {reason}")
 }
 
-/// What a code says is left out: whoever muted it knows.
+/// Formats a mute. The code's message is omitted, since the operator who muted it already knows it.
 fn muted(MutedCode { code, by, reason, until, .. }: &MutedCode, now: Millis) -> String {
-    format!("MUTED       {code} for {} by {by}: {reason}", age(until - now))
+    format!("MUTED       {code} for {} by {by}: {reason}", format_duration(until - now))
 }
 
-fn health(status: &Status, now: Millis) -> String {
+fn health(status: &FleetStatus, now: Millis) -> String {
     let last = status.goals.iter().filter_map(|goal| goal.evaluated_at).max();
     let evaluated =
-        last.map_or("never evaluated".to_owned(), |at| format!("evaluated {} ago", age(now - at)));
+        last.map_or("never evaluated".to_owned(), |at| format!("evaluated {} ago", format_duration(now - at)));
     format!("HEALTH      {}   {evaluated}   {}", status.health.level, status.health.codes.join(" "))
 }
 
-fn goals(status: &Status) -> String {
+fn goals(status: &FleetStatus) -> String {
     let goals = &status.goals;
-    let of = |state| goals.iter().filter(|goal| goal.state == state).count();
-    if nothing_known(status) {
-        let met = of(GoalState::Met);
-        return format!("GOALS       NOT KNOWN now   {met} of {} met when they last were", goals.len());
+    let count_in_state = |state| goals.iter().filter(|goal| goal.state == state).count();
+    if is_database_down(status) {
+        let met = count_in_state(GoalState::Met);
+        return format!("GOALS       NOT KNOWN now   {met} of {} met at the last evaluation", goals.len());
     }
-    let mut line = format!("GOALS       {} met   {} unmet", of(GoalState::Met), of(GoalState::Unmet));
-    if of(GoalState::Unknown) > 0 {
-        let _ = write!(line, "   {} UNKNOWN", of(GoalState::Unknown));
+    let mut line = format!("GOALS       {} met   {} unmet", count_in_state(GoalState::Met), count_in_state(GoalState::Unmet));
+    if count_in_state(GoalState::Unknown) > 0 {
+        let _ = write!(line, "   {} UNKNOWN", count_in_state(GoalState::Unknown));
     }
     let paused = goals.iter().filter(|goal| goal.is_paused()).count();
     let files = goals.iter().filter(|goal| goal.file_error.is_some()).count();
-    for (count, what) in
-        [(paused, "paused"), (files, "with a bad file")].iter().filter(|(count, _)| *count > 0)
+    for (count, description) in
+        [(paused, "paused"), (files, "with an invalid file")].iter().filter(|(count, _)| *count > 0)
     {
-        let _ = write!(line, "   {count} {what}");
+        let _ = write!(line, "   {count} {description}");
     }
     line
 }
 
-fn trouble(goal: &GoalRow) -> String {
+fn format_goal_state(goal: &GoalSummary) -> String {
     let mut line = format!("  {} is {}", goal.name, goal.state);
     if goal.findings > 0 {
-        let bound = if goal.at_least { "at least " } else { "" };
+        let bound = if goal.is_lower_bound { "at least " } else { "" };
         let _ = write!(line, ", {bound}{}", counted(goal.findings.unsigned_abs(), "finding"));
     }
     if let Some(error) = goal.error.as_ref().filter(|error| goal.file_error.as_ref() != Some(*error)) {
@@ -242,11 +245,11 @@ fn trouble(goal: &GoalRow) -> String {
     line
 }
 
-fn backlog(status: &Status) -> String {
+fn backlog(status: &FleetStatus) -> String {
     let backlog = &status.backlog;
-    let mut line = format!("BACKLOG     {}", number(backlog.total));
+    let mut line = format!("BACKLOG     {}", format_number(backlog.total));
     if let Some(oldest) = backlog.oldest_seconds {
-        let _ = write!(line, "   oldest {}", age(oldest * 1_000));
+        let _ = write!(line, "   oldest {}", format_duration(oldest * 1_000));
     }
     let kinds = [
         (backlog.running, "running"),
@@ -256,25 +259,25 @@ fn backlog(status: &Status) -> String {
         (backlog.stuck, "stuck"),
     ];
     for (count, state) in kinds.into_iter().filter(|(count, _)| *count > 0) {
-        let _ = write!(line, "   {} {state}", number(count));
+        let _ = write!(line, "   {} {state}", format_number(count));
     }
     line
 }
 
-/// How fast the backlog goes, and when the last of it will be gone.
-fn ahead(status: &Status) -> Option<String> {
-    let ahead = Ahead::of(&status.forecasts)?;
-    let empty = |likely| format!("   empty in {}", band(likely, ahead.least, ahead.most));
-    let is_held = status.goals.iter().any(|goal| goal.is_paused() && goal.findings > 0);
-    let end = ahead.likely.filter(|_| !is_held).map_or_else(String::new, empty);
-    Some(format!("            done {}{end}", ahead.rate()))
+/// Formats the backlog's completion rate and the estimated time until it is empty.
+fn backlog_forecast(status: &FleetStatus) -> Option<String> {
+    let backlog_forecast = BacklogForecast::of(&status.forecasts)?;
+    let empty = |likely| format!("   empty in {}", format_estimate(likely, backlog_forecast.least, backlog_forecast.most));
+    let is_paused = status.goals.iter().any(|goal| goal.is_paused() && goal.findings > 0);
+    let end = backlog_forecast.likely.filter(|_| !is_paused).map_or_else(String::new, empty);
+    Some(format!("            done {}{end}", backlog_forecast.rate()))
 }
 
-/// `, met in ~1h23m; per_fileserver on fs-07 binds`
-fn foretold(one: &ForecastRow) -> String {
-    let end = one.seconds.map_or_else(String::new, |seconds| format!(", met in ~{}", age(seconds * 1_000)));
-    let binds = one.binds.as_ref().map_or_else(String::new, |limit| format!("; {limit} binds"));
-    format!("{end}{binds}")
+/// Formats a forecast, such as `, met in ~1h23m; limited by per_fileserver on fs-07`.
+fn format_forecast(item: &GoalForecast) -> String {
+    let end = item.seconds.map_or_else(String::new, |seconds| format!(", met in ~{}", format_duration(seconds * 1_000)));
+    let bottleneck = item.bottleneck.as_ref().map_or_else(String::new, |limit| format!("; limited by {limit}"));
+    format!("{end}{bottleneck}")
 }
 
 #[cfg(test)]

@@ -1,69 +1,70 @@
-//! `trued token`: who may ask the API.
+//! `trued token`: manages API tokens.
 
-use super::args::{Global, TokenCommand, TokenVerb};
-use super::client::Client;
-use super::failure::{Exit, Failure};
-use super::output::{self, moment, moment_or_dash};
+use super::args::{GlobalArgs, TokenCommand, TokenSubcommand};
+use super::client::ApiClient;
+use super::failure::{Exit, CliError};
+use super::output::{self, format_timestamp, format_optional_timestamp};
 use super::{migrate, settings};
 use crate::config::value;
-use crate::database::audit::{self, Change};
-use crate::http::shapes::{Changed, CreateToken, RevokeToken, TokenList, TokenMade, TokenShown};
-use crate::http::tokens::make;
+use crate::database::audit::{self, AuditEvent};
+use crate::http::types::{ChangeResponse, CreateTokenRequest, RevokeTokenRequest, TokenList, CreateTokenResponse, TokenDetails};
+use crate::http::tokens::issue_token;
 use crate::model::Millis;
 use crate::model::operator::Operator;
 
-/// Runs it.
+/// Runs `trued token`.
 ///
 /// # Errors
-/// When nobody answers, or the answer is no.
-pub async fn run(global: &Global, ask: TokenCommand) -> anyhow::Result<Exit> {
-    match ask.verb {
-        TokenVerb::Create { name, role, length, database_url, change } => {
-            let lasts_ms = length.map(|text| value::duration(&text)).transpose().map_err(Failure::usage)?;
-            let ask = CreateToken { name, role, lasts_ms, reason: change.reason, dry_run: change.dry_run };
-            create(global, &ask, database_url.as_deref()).await
+/// Fails if the API is unreachable or rejects the request.
+pub async fn run(global: &GlobalArgs, args: TokenCommand) -> anyhow::Result<Exit> {
+    match args.verb {
+        TokenSubcommand::Create { name, role, length, database_url, change } => {
+            let lasts_ms = length.map(|text| value::duration(&text)).transpose().map_err(CliError::usage)?;
+            let args = CreateTokenRequest { name, role, ttl_ms: lasts_ms, reason: change.reason, dry_run: change.dry_run };
+            create(global, &args, database_url.as_deref()).await
         }
-        TokenVerb::List => list(global).await,
-        TokenVerb::Revoke { name, change } => {
+        TokenSubcommand::List => list(global).await,
+        TokenSubcommand::Revoke { name, change } => {
             let reason =
-                change.reason.ok_or_else(|| Failure::without_reason("a token is revoked with a --reason"))?;
-            let ask = RevokeToken { reason, dry_run: change.dry_run };
-            let changed: Changed = Client::new(global)?.post(&["tokens", &name, "revoke"], &ask).await?;
-            output::answer(global.output, &changed, || changed.message.clone())?;
+                change.reason.ok_or_else(|| CliError::missing_reason("revoking a token requires --reason"))?;
+            let args = RevokeTokenRequest { reason, dry_run: change.dry_run };
+            let changed: ChangeResponse = ApiClient::new(global)?.post(&["tokens", &name, "revoke"], &args).await?;
+            output::print_value(global.output, &changed, || changed.message.clone())?;
             Ok(Exit::Done)
         }
     }
 }
 
-async fn create(global: &Global, ask: &CreateToken, database_url: Option<&str>) -> anyhow::Result<Exit> {
-    let made: TokenMade = match database_url {
-        Some(url) => straight(&settings::database_url(global, Some(url))?, ask).await?,
-        None => Client::new(global)?.post(&["tokens"], ask).await?,
+async fn create(global: &GlobalArgs, request: &CreateTokenRequest, database_url: Option<&str>) -> anyhow::Result<Exit> {
+    let created: CreateTokenResponse = match database_url {
+        Some(url) => create_in_database(&settings::database_url(global, Some(url))?, request).await?,
+        None => ApiClient::new(global)?.post(&["tokens"], request).await?,
     };
-    let Some(token) = &made.token else {
-        eprintln!("token {} of role {} would be made", made.name, made.role);
+    let Some(token) = &created.token else {
+        eprintln!("token {} with role {} would be created", created.name, created.role);
         return Ok(Exit::Done);
     };
-    output::answer(global.output, &made, || token.clone())?;
-    eprintln!("this is the token {} of role {}: keep it secret, it is shown once", made.name, made.role);
+    output::print_value(global.output, &created, || token.clone())?;
+    eprintln!("created token {} with role {}; keep it secret, it is shown only once", created.name, created.role);
     Ok(Exit::Done)
 }
 
-/// The first token of a fleet, where nobody may ask the API yet. Whoever can write the database needs no other right.
-async fn straight(url: &str, ask: &CreateToken) -> anyhow::Result<TokenMade> {
+/// Creates a token directly in the database, to bootstrap API access. Write access to the database
+/// is sufficient authorization.
+async fn create_in_database(url: &str, request: &CreateTokenRequest) -> anyhow::Result<CreateTokenResponse> {
     let (db, _) = migrate::open_current(url).await?;
-    let who = Operator::local();
-    let made = make(&db, &who, ask).await.map_err(|problem| Failure::usage(problem.message))?;
-    if made.token.is_some() {
-        let detail = serde_json::json!({ "role": ask.role, "expires_at": made.expires_at });
-        let (subject, reason) = (ask.name.as_str(), ask.reason.as_deref());
-        audit::append(&db, &Change { who: &who.name, what: "token.create", subject, reason, detail }).await?;
+    let operator = Operator::local();
+    let created = issue_token(&db, &operator, request).await.map_err(|problem| CliError::usage(problem.message))?;
+    if created.token.is_some() {
+        let detail = serde_json::json!({ "role": request.role, "expires_at": created.expires_at });
+        let (subject, reason) = (request.name.as_str(), request.reason.as_deref());
+        audit::append(&db, &AuditEvent { actor: &operator.name, action: "token.create", subject, reason, detail }).await?;
     }
-    Ok(made)
+    Ok(created)
 }
 
-async fn list(global: &Global) -> anyhow::Result<Exit> {
-    let (client, mut after) = (Client::new(global)?, String::new());
+async fn list(global: &GlobalArgs) -> anyhow::Result<Exit> {
+    let (client, mut after) = (ApiClient::new(global)?, String::new());
     let mut all = TokenList { now: 0, tokens: Vec::new(), next: None };
     loop {
         let page: TokenList = client.get(&["tokens"], &[("after", after)]).await?;
@@ -74,20 +75,20 @@ async fn list(global: &Global) -> anyhow::Result<Exit> {
             None => break,
         }
     }
-    output::answer(global.output, &all, || {
+    output::print_value(global.output, &all, || {
         let columns = ["NAME", "ROLE", "MADE", "BY", "GOOD", "LAST USED"];
         output::table(&columns, all.tokens.iter().map(|row| cells(row, all.now)))
     })?;
     Ok(Exit::Done)
 }
 
-fn cells(row: &TokenShown, now: Millis) -> Vec<String> {
-    let good = match (row.withdrawn_at, row.expires_at) {
-        (Some(at), _) => format!("revoked {}", moment(at, now)),
-        (None, Some(at)) if at <= now => format!("ended {}", moment(at, now)),
-        (None, Some(at)) => format!("for {}", output::age(at - now)),
+fn cells(row: &TokenDetails, now: Millis) -> Vec<String> {
+    let validity = match (row.revoked_at, row.expires_at) {
+        (Some(at), _) => format!("revoked {}", format_timestamp(at, now)),
+        (None, Some(at)) if at <= now => format!("expired {}", format_timestamp(at, now)),
+        (None, Some(at)) => format!("for {}", output::format_duration(at - now)),
         (None, None) => "until revoked".to_owned(),
     };
     let (name, role, by) = (row.name.clone(), row.role.clone(), row.created_by.clone());
-    vec![name, role, moment(row.created_at, now), by, good, moment_or_dash(row.used_at, now)]
+    vec![name, role, format_timestamp(row.created_at, now), by, validity, format_optional_timestamp(row.used_at, now)]
 }

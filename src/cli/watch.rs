@@ -1,41 +1,41 @@
-//! Showing an answer again and again: drawn anew on a terminal, a line of JSON each time in a pipe.
+//! Implements `--watch`: redraws on a terminal, or prints one JSON line per update in a pipe.
 
-use super::args::{Global, Output, Watch};
-use super::failure::{Exit, Failure};
+use super::args::{GlobalArgs, OutputFormat, WatchArgs};
+use super::failure::{Exit, CliError};
 use super::output;
 use crate::config::value;
 use serde::Serialize;
 use std::io::IsTerminal as _;
 use std::time::Duration;
 
-/// Shorter than this nobody reads, and the database is asked for nothing.
-const SHORTEST: Duration = Duration::from_millis(200);
-/// Moves the cursor home and clears what is below.
+/// Minimum refresh interval. Faster updates are unreadable and only load the database.
+const MIN_INTERVAL: Duration = Duration::from_millis(200);
+/// Moves the cursor home and clears the screen.
 const REDRAW: &str = "\u{1b}[H\u{1b}[J";
 
-/// Asks until it is interrupted.
+/// Fetches and prints a value repeatedly until interrupted.
 ///
 /// # Errors
-/// When nobody answers.
+/// Fails if the API is unreachable.
 pub async fn watch<T: Serialize>(
-    global: &Global,
-    ask: &Watch,
-    mut answer: impl AsyncFnMut() -> anyhow::Result<T>,
-    text: impl Fn(&T) -> String,
+    global: &GlobalArgs,
+    args: &WatchArgs,
+    mut fetch: impl AsyncFnMut() -> anyhow::Result<T>,
+    render: impl Fn(&T) -> String,
 ) -> anyhow::Result<Exit> {
-    let every = u64::try_from(value::duration(&ask.every).map_err(Failure::usage)?).unwrap_or_default();
-    let every = Duration::from_millis(every).max(SHORTEST);
-    let drawn = global.output == Output::Table && std::io::stdout().is_terminal();
+    let interval = u64::try_from(value::duration(&args.interval).map_err(CliError::usage)?).unwrap_or_default();
+    let interval = Duration::from_millis(interval).max(MIN_INTERVAL);
+    let redraw = global.output == OutputFormat::Table && std::io::stdout().is_terminal();
     loop {
-        let seen = answer().await?;
-        if drawn {
-            output::draw(&format!("{REDRAW}{}", output::inert(&text(&seen))));
+        let response = fetch().await?;
+        if redraw {
+            output::raw_line(&format!("{REDRAW}{}", output::escape_control_chars(&render(&response))));
         } else {
-            output::line(&serde_json::to_string(&seen)?);
+            output::line(&serde_json::to_string(&response)?);
         }
         tokio::select! {
             _ = tokio::signal::ctrl_c() => return Ok(Exit::Done),
-            () = tokio::time::sleep(every) => {}
+            () = tokio::time::sleep(interval) => {}
         }
     }
 }

@@ -1,34 +1,34 @@
-//! Layers of values: defaults, files, environment, flags; each remembers where it came from.
+//! Layered configuration values (defaults, files, environment and flags), each with its origin.
 
 mod changes;
 mod webhooks;
 
-pub use webhooks::WebhookSetting;
+pub use webhooks::WebhookConfig;
 
-use super::keys::{self, KEYS, Key};
-use super::value::{self, Kind, mask_url};
+use super::keys::{self, KEYS, ConfigKey};
+use super::value::{self, ValueKind, mask_url};
 use super::variables;
 use crate::model::cron;
-use crate::model::goal::Mode;
+use crate::model::goal::GoalMode;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::str::FromStr as _;
 use toml::de::{DeTable, DeValue};
 
-/// Where a value came from.
+/// Source of a configuration value.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Origin {
-    /// Nobody gave one.
+pub enum ConfigOrigin {
+    /// The built-in default.
     Default,
-    /// A file and its line.
+    /// A file and line number.
     File(PathBuf, usize),
-    /// A variable of the environment.
+    /// An environment variable.
     Environment(String),
-    /// A flag of the command.
+    /// A command-line flag.
     Flag(String),
 }
 
-impl std::fmt::Display for Origin {
+impl std::fmt::Display for ConfigOrigin {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             Self::Default => f.write_str("default"),
@@ -39,83 +39,83 @@ impl std::fmt::Display for Origin {
     }
 }
 
-/// What is wrong with the configuration.
+/// An error in the configuration.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ConfigError {
     /// A file cannot be read.
-    #[error("cannot read the configuration {path}: {why}")]
+    #[error("cannot read the configuration file {path}: {why}")]
     Unreadable {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The system's words.
+        /// The I/O error message.
         why: String,
     },
-    /// A file is not TOML.
+    /// A file is not valid TOML.
     #[error("{path}:{line}: {why}")]
     Syntax {
-        /// The file.
+        /// Path of the file.
         path: PathBuf,
-        /// The line.
+        /// Line number.
         line: usize,
-        /// The parser's words.
+        /// The parser's error message.
         why: String,
     },
-    /// There is no such key.
+    /// The key does not exist.
     #[error("{origin}: unknown key {key}; {suggestion}")]
     UnknownKey {
-        /// Where it stands.
+        /// Where the key was set.
         origin: String,
-        /// The key.
+        /// The unknown key.
         key: String,
-        /// The nearest key, or those there are.
+        /// The closest key, or the list of valid keys.
         suggestion: String,
     },
-    /// The value is not of the key's kind.
+    /// The value is invalid for its key.
     #[error("{origin}: {key}: {why}")]
     Value {
-        /// Where it stands.
+        /// Where the value was set.
         origin: String,
-        /// The key.
+        /// Full name of the key.
         key: String,
-        /// What is wrong, and what may be written.
+        /// The problem and the allowed values.
         why: String,
     },
 }
 
-/// One value over a goal's file, for this environment.
+/// A goal override from the configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct GoalSetting {
-    /// The goal.
+pub struct ConfiguredGoalOverride {
+    /// Goal name.
     pub goal: String,
     /// `mode`, `schedule`, `brake` or `param.<name>`.
     pub name: String,
-    /// As it would stand in the goal's file.
+    /// The value, in the syntax of the goal file.
     pub value: String,
-    /// Where it stands.
+    /// Where the override was set.
     pub origin: String,
 }
 
-/// All values with their origins.
+/// All configuration values with their origins.
 #[derive(Debug, Clone, Default)]
-pub struct Layers {
-    values: BTreeMap<&'static str, (String, Origin)>,
-    databases: BTreeMap<String, (String, Origin)>,
-    goals: BTreeMap<(String, String), (String, Origin)>,
-    webhooks: BTreeMap<String, BTreeMap<String, (String, Origin)>>,
-    strays: Vec<(String, String)>,
-    numbered: Vec<String>,
+pub struct ConfigLayers {
+    values: BTreeMap<&'static str, (String, ConfigOrigin)>,
+    databases: BTreeMap<String, (String, ConfigOrigin)>,
+    goals: BTreeMap<(String, String), (String, ConfigOrigin)>,
+    webhooks: BTreeMap<String, BTreeMap<String, (String, ConfigOrigin)>>,
+    unknown_variables: Vec<(String, String)>,
+    weekday_warnings: Vec<String>,
 }
 
-/// Most databases beside the fleet's.
+/// Maximum number of additional databases.
 const MAX_DATABASES: usize = 64;
 
-impl Layers {
-    /// Defaults, the file `config/trued.toml`'s like at `/etc/trued/trued.toml` if it is there, the
-    /// file of `--config`, and the environment's `TRUED_SECTION__KEY`. Names of that form must be keys; others that
-    /// begin with `TRUED_` are noted as strays.
+impl ConfigLayers {
+    /// Loads the system file if it exists, then the `--config` file, then `TRUED_SECTION__KEY`
+    /// variables. A variable of that form must name a valid key. Other `TRUED_` variables are
+    /// recorded as unknown.
     ///
     /// # Errors
-    /// On the first thing that is wrong.
+    /// Returns the first configuration error.
     pub fn load(
         system: &Path,
         file: Option<&Path>,
@@ -123,33 +123,33 @@ impl Layers {
     ) -> Result<Self, ConfigError> {
         let mut layers = Self::default();
         if system.exists() {
-            layers.read(system)?;
+            layers.read_file(system)?;
         }
         if let Some(path) = file {
-            layers.read(path)?;
+            layers.read_file(path)?;
         }
         for (name, value) in environment {
-            layers.variable(&name, value)?;
+            layers.read_variable(&name, value)?;
         }
         Ok(layers)
     }
 
-    /// Puts a flag's value over everything else.
+    /// Sets a value from a flag, which takes precedence over all other sources.
     ///
     /// # Errors
-    /// When the value is not of the key's kind.
-    pub fn flag(&mut self, flag: &str, key: &str, value: &str) -> Result<(), ConfigError> {
-        self.put(key, value.to_owned(), Origin::Flag(flag.to_owned()))
+    /// Fails if the value is invalid for the key.
+    pub fn set_flag(&mut self, set_flag: &str, key: &str, value: &str) -> Result<(), ConfigError> {
+        self.put(key, value.to_owned(), ConfigOrigin::Flag(set_flag.to_owned()))
     }
 
-    /// Puts a value where nobody gave one.
-    pub fn fallback(&mut self, key: &str, value: impl Into<String>) {
+    /// Sets a value unless the key is already set.
+    pub fn set_default(&mut self, key: &str, value: impl Into<String>) {
         if let Some(key) = keys::find(key) {
-            self.values.entry(key.name).or_insert_with(|| (value.into(), Origin::Default));
+            self.values.entry(key.name).or_insert_with(|| (value.into(), ConfigOrigin::Default));
         }
     }
 
-    /// The value of a key, as text.
+    /// Returns the effective value of a key as text.
     #[must_use]
     pub fn text(&self, key: &str) -> String {
         match self.values.get(key) {
@@ -158,105 +158,106 @@ impl Layers {
         }
     }
 
-    /// Whether nobody gave this key a value.
+    /// Whether the key was not set explicitly.
     #[must_use]
     pub fn is_default(&self, key: &str) -> bool {
         !self.values.contains_key(key)
     }
 
-    /// By what a key was given, in an error's words; a key that nobody gave is named by the flag that could.
+    /// Describes where a key was set, for error messages. For an unset key, returns `flag` or the
+    /// key's name.
     #[must_use]
-    pub fn given(&self, key: &str, flag: Option<&str>) -> String {
+    pub fn describe_source(&self, key: &str, flag: Option<&str>) -> String {
         match self.values.get(key).map(|(_, origin)| origin) {
-            Some(Origin::Flag(flag)) => flag.clone(),
-            Some(Origin::Environment(name)) => name.clone(),
-            Some(origin @ Origin::File(..)) => format!("{key} ({origin})"),
-            None | Some(Origin::Default) => flag.unwrap_or(key).to_owned(),
+            Some(ConfigOrigin::Flag(flag)) => flag.clone(),
+            Some(ConfigOrigin::Environment(name)) => name.clone(),
+            Some(origin @ ConfigOrigin::File(..)) => format!("{key} ({origin})"),
+            None | Some(ConfigOrigin::Default) => flag.unwrap_or(key).to_owned(),
         }
     }
 
-    /// Variables of the environment that look like ours and are none: their names, each with a sentence.
-    pub fn strays(&self) -> impl Iterator<Item = (&str, &str)> {
-        self.strays.iter().map(|(name, why)| (name.as_str(), why.as_str()))
+    /// Returns the unrecognized `TRUED_` environment variables, each with a warning.
+    pub fn unknown_variables(&self) -> impl Iterator<Item = (&str, &str)> {
+        self.unknown_variables.iter().map(|(name, why)| (name.as_str(), why.as_str()))
     }
 
-    /// Schedules whose weekdays are numbers, a sentence for each. They go on as the days that they were: a process that
-    /// restarts after an upgrade comes up.
+    /// Returns a warning for each schedule with numeric weekdays. Such schedules keep their old
+    /// meaning, so that a process still starts after an upgrade.
     #[must_use]
-    pub fn numbered(&self) -> &[String] {
-        &self.numbered
+    pub fn weekday_warnings(&self) -> &[String] {
+        &self.weekday_warnings
     }
 
-    /// A schedule with its weekdays by name. What a flag says was written just now, and is refused.
-    fn by_name(&mut self, key: &str, schedule: String, origin: &Origin) -> String {
-        let is_new = matches!(origin, Origin::Flag(_));
-        let Some(named) = cron::by_name(&schedule).filter(|_| !is_new) else { return schedule };
-        self.numbered.push(format!(
-            "{origin}: {key}: \"{schedule}\" has its weekdays in numbers, which mean other days elsewhere; it goes on \
-             as \"{named}\": write the days that are meant by name"
+    /// Converts numeric weekdays to names and records a warning. Flag values are new input, so they
+    /// are left for validation to reject.
+    fn normalize_weekdays(&mut self, key: &str, schedule: String, origin: &ConfigOrigin) -> String {
+        let is_new = matches!(origin, ConfigOrigin::Flag(_));
+        let Some(named) = cron::with_named_weekdays(&schedule).filter(|_| !is_new) else { return schedule };
+        self.weekday_warnings.push(format!(
+            "{origin}: {key}: \"{schedule}\" uses numeric weekdays, which differ between cron implementations; treating it as \"{named}\": use weekday names instead"
         ));
         named
     }
 
-    /// Every key with the value to show and its origin; secrets are masked.
+    /// Returns every key with its value and origin. Secrets are masked.
     #[must_use]
-    pub fn shown(&self) -> Vec<(&'static Key, String, Origin)> {
+    pub fn display_values(&self) -> Vec<(&'static ConfigKey, String, ConfigOrigin)> {
         KEYS.iter()
             .map(|key| {
                 let value = self.text(key.name);
                 let value = if key.secret { mask_url(&value) } else { value };
-                let origin = self.values.get(key.name).map_or(Origin::Default, |(_, origin)| origin.clone());
+                let origin = self.values.get(key.name).map_or(ConfigOrigin::Default, |(_, origin)| origin.clone());
                 (key, value, origin)
             })
             .collect()
     }
 
-    /// The databases of `[databases.NAME]`: their names, URLs and origins. URLs are secret.
-    pub fn databases(&self) -> impl Iterator<Item = (&str, &str, &Origin)> {
+    /// Returns the name, URL and origin of each `[databases.NAME]` section. The URLs are secret.
+    pub fn databases(&self) -> impl Iterator<Item = (&str, &str, &ConfigOrigin)> {
         self.databases.iter().map(|(name, (url, origin))| (name.as_str(), url.as_str(), origin))
     }
 
-    /// `databases.NAME.url`.
-    fn put_database(&mut self, rest: &str, url: String, origin: Origin) -> Result<(), ConfigError> {
+    /// Sets `databases.NAME.url`.
+    fn put_database(&mut self, rest: &str, url: String, origin: ConfigOrigin) -> Result<(), ConfigError> {
         let key = format!("databases.{rest}");
         let Some((name, "url")) = rest.rsplit_once('.') else {
-            return Err(wrong(&key, &origin, "a database has one key: url, in [databases.NAME]".to_owned()));
+            return Err(value_error(&key, &origin, "the only key in [databases.NAME] is url".to_owned()));
         };
-        let plain = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
-        if name.is_empty() || name.len() > 40 || !name.chars().all(plain) || name == "fleet" {
-            let why = "a database's name is of lower case letters, digits, - and _, and not \"fleet\"";
-            return Err(wrong(&key, &origin, why.to_owned()));
+        let is_valid_char = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || matches!(c, '-' | '_');
+        if name.is_empty() || name.len() > 40 || !name.chars().all(is_valid_char) || name == "fleet" {
+            let why = "a database name must consist of lower-case letters, digits, - and _, and must not be \"fleet\"";
+            return Err(value_error(&key, &origin, why.to_owned()));
         }
-        Kind::DatabaseUrl.check(&url).map_err(|why| wrong(&key, &origin, why))?;
+        ValueKind::DatabaseUrl.check(&url).map_err(|why| value_error(&key, &origin, why))?;
         if url.is_empty() {
-            return Err(wrong(&key, &origin, "sqlite:PATH or postgres://… is expected".to_owned()));
+            return Err(value_error(&key, &origin, "expected sqlite:PATH or postgres://…".to_owned()));
         }
         self.databases.insert(name.to_owned(), (url, origin));
         if self.databases.len() > MAX_DATABASES {
-            let origin = Origin::Default;
-            return Err(wrong("databases", &origin, format!("more than {MAX_DATABASES} databases")));
+            let origin = ConfigOrigin::Default;
+            return Err(value_error("databases", &origin, format!("more than {MAX_DATABASES} databases")));
         }
         Ok(())
     }
 
-    fn variable(&mut self, name: &str, value: String) -> Result<(), ConfigError> {
+    fn read_variable(&mut self, name: &str, value: String) -> Result<(), ConfigError> {
         let Some(rest) = name.strip_prefix("TRUED_") else { return Ok(()) };
         let Some((section, key)) = rest.split_once("__") else {
-            let stray = variables::stray(name, &value);
-            self.strays.extend(stray.map(|why| (name.to_owned(), why)));
+            let warning = variables::stray(name, &value);
+            self.unknown_variables.extend(warning.map(|why| (name.to_owned(), why)));
             return Ok(());
         };
         let inner = || key.to_lowercase().replace("__", ".");
         match section {
-            "DATABASES" => return self.put_database(&inner(), value, Origin::Environment(name.to_owned())),
-            "WEBHOOKS" => return self.put_webhook(&inner(), value, &Origin::Environment(name.to_owned())),
+            "DATABASES" => return self.put_database(&inner(), value, ConfigOrigin::Environment(name.to_owned())),
+            "WEBHOOKS" => return self.put_webhook(&inner(), value, &ConfigOrigin::Environment(name.to_owned())),
             _ => {}
         }
         let key = format!("{}.{}", section.to_lowercase(), key.to_lowercase());
-        self.put(&key, value, Origin::Environment(name.to_owned()))
+        self.put(&key, value, ConfigOrigin::Environment(name.to_owned()))
     }
 
-    fn read(&mut self, path: &Path) -> Result<(), ConfigError> {
+    fn read_file(&mut self, path: &Path) -> Result<(), ConfigError> {
         let text = std::fs::read_to_string(path)
             .map_err(|error| ConfigError::Unreadable { path: path.to_owned(), why: error.to_string() })?;
         let table = DeTable::parse(&text).map_err(|error| ConfigError::Syntax {
@@ -266,16 +267,16 @@ impl Layers {
         })?;
         for (section, value) in table.get_ref() {
             let line = line_of(&text, section.span().start);
-            let origin = Origin::File(path.to_owned(), line);
+            let origin = ConfigOrigin::File(path.to_owned(), line);
             let Some(inner) = value.get_ref().as_table() else {
-                return Err(unknown(section.get_ref(), &origin));
+                return Err(unknown_key_error(section.get_ref(), &origin));
             };
             if *section.get_ref() == "goal" {
-                self.goal_tables(path, &text, inner)?;
+                self.read_goal_tables(path, &text, inner)?;
                 continue;
             }
             for (key, value) in inner {
-                let origin = Origin::File(path.to_owned(), line_of(&text, key.span().start));
+                let origin = ConfigOrigin::File(path.to_owned(), line_of(&text, key.span().start));
                 let name = format!("{}.{}", section.get_ref(), key.get_ref());
                 if section.get_ref() == "databases" {
                     self.read_database(path, &text, key.get_ref(), value.get_ref())?;
@@ -301,25 +302,25 @@ impl Layers {
     ) -> Result<(), ConfigError> {
         let inner = value.as_table().into_iter().flatten();
         for (key, value) in inner {
-            let origin = Origin::File(path.to_owned(), line_of(text, key.span().start));
+            let origin = ConfigOrigin::File(path.to_owned(), line_of(text, key.span().start));
             let Some(url) = value.get_ref().as_str() else {
                 let key = format!("databases.{name}.{}", key.get_ref());
-                return Err(wrong(&key, &origin, "a text is expected".to_owned()));
+                return Err(value_error(&key, &origin, "expected a string".to_owned()));
             };
             self.put_database(&format!("{name}.{}", key.get_ref()), url.to_owned(), origin)?;
         }
         if value.as_table().is_none() {
-            let origin = Origin::File(path.to_owned(), 1);
-            let why = "a database is a section of its own: [databases.NAME] with url".to_owned();
-            return Err(wrong(&format!("databases.{name}"), &origin, why));
+            let origin = ConfigOrigin::File(path.to_owned(), 1);
+            let why = "expected a [databases.NAME] section with a url key".to_owned();
+            return Err(value_error(&format!("databases.{name}"), &origin, why));
         }
         Ok(())
     }
 
-    /// What is set over goals' files, by goal and name: `[goal.<name>]`.
+    /// Returns the `[goal.<name>]` overrides, sorted by goal and key.
     #[must_use]
-    pub fn goal_settings(&self) -> Vec<GoalSetting> {
-        let settings = self.goals.iter().map(|((goal, name), (value, origin))| GoalSetting {
+    pub fn goal_overrides(&self) -> Vec<ConfiguredGoalOverride> {
+        let settings = self.goals.iter().map(|((goal, name), (value, origin))| ConfiguredGoalOverride {
             goal: goal.clone(),
             name: name.clone(),
             value: value.clone(),
@@ -328,16 +329,17 @@ impl Layers {
         settings.collect()
     }
 
-    /// Reads `[goal.<name>]` tables; what a value means is known when the goal's file is.
-    fn goal_tables(&mut self, path: &Path, text: &str, goals: &DeTable<'_>) -> Result<(), ConfigError> {
+    /// Reads the `[goal.<name>]` tables. Values are fully validated only once the goal file is
+    /// loaded.
+    fn read_goal_tables(&mut self, path: &Path, text: &str, goals: &DeTable<'_>) -> Result<(), ConfigError> {
         for (goal, table) in goals {
-            let at = |start| Origin::File(path.to_owned(), line_of(text, start));
+            let at = |start| ConfigOrigin::File(path.to_owned(), line_of(text, start));
             let (goal, origin) = (goal.get_ref().to_string(), at(goal.span().start));
             let Some(table) = table.get_ref().as_table() else {
-                return Err(wrong(
+                return Err(value_error(
                     &format!("goal.{goal}"),
                     &origin,
-                    "a table such as [goal.NAME] is expected".into(),
+                    "expected a table such as [goal.NAME]".into(),
                 ));
             };
             for (key, value) in table {
@@ -346,15 +348,15 @@ impl Layers {
                     ("param", Some(params)) => {
                         for (param, value) in params {
                             let name = format!("param.{}", param.get_ref());
-                            self.goal_setting(&goal, name, value.get_ref(), at(param.span().start))?;
+                            self.put_goal_override(&goal, name, value.get_ref(), at(param.span().start))?;
                         }
                     }
                     ("mode" | "schedule" | "brake", _) => {
-                        self.goal_setting(&goal, key.get_ref().to_string(), value.get_ref(), origin)?;
+                        self.put_goal_override(&goal, key.get_ref().to_string(), value.get_ref(), origin)?;
                     }
-                    (unknown, _) => {
-                        let key = format!("goal.{goal}.{unknown}");
-                        let suggestion = "keys there are: mode, schedule, brake, param.NAME".to_owned();
+                    (other, _) => {
+                        let key = format!("goal.{goal}.{other}");
+                        let suggestion = "valid keys: mode, schedule, brake, param.NAME".to_owned();
                         return Err(ConfigError::UnknownKey { origin: origin.to_string(), key, suggestion });
                     }
                 }
@@ -363,52 +365,52 @@ impl Layers {
         Ok(())
     }
 
-    fn goal_setting(
+    fn put_goal_override(
         &mut self,
         goal: &str,
         name: String,
         value: &DeValue<'_>,
-        origin: Origin,
+        origin: ConfigOrigin,
     ) -> Result<(), ConfigError> {
-        let full = format!("goal.{goal}.{name}");
+        let full_key = format!("goal.{goal}.{name}");
         let value = match value {
             DeValue::String(text) => text.to_string(),
             DeValue::Integer(number) => number.to_string(),
-            _ => return Err(wrong(&full, &origin, "text or a whole number is expected".into())),
+            _ => return Err(value_error(&full_key, &origin, "expected a string or an integer".into())),
         };
-        let value = if name == "schedule" { self.by_name(&full, value, &origin) } else { value };
+        let value = if name == "schedule" { self.normalize_weekdays(&full_key, value, &origin) } else { value };
         let checked = match name.as_str() {
             "schedule" => value::schedule(&value).map(drop),
-            "mode" => Mode::from_str(&value).map(drop).map_err(|error| error.to_string()),
+            "mode" => GoalMode::from_str(&value).map(drop).map_err(|error| error.to_string()),
             _ => Ok(()),
         };
-        checked.map_err(|why| wrong(&full, &origin, why))?;
+        checked.map_err(|why| value_error(&full_key, &origin, why))?;
         self.goals.insert((goal.to_owned(), name), (value, origin));
         Ok(())
     }
 
-    fn put(&mut self, name: &str, value: String, origin: Origin) -> Result<(), ConfigError> {
-        let key = keys::find(name).ok_or_else(|| unknown(name, &origin))?;
-        let value = if key.kind == Kind::Schedule { self.by_name(name, value, &origin) } else { value };
-        key.kind.check(&value).map_err(|why| wrong(name, &origin, why))?;
+    fn put(&mut self, name: &str, value: String, origin: ConfigOrigin) -> Result<(), ConfigError> {
+        let key = keys::find(name).ok_or_else(|| unknown_key_error(name, &origin))?;
+        let value = if key.kind == ValueKind::Schedule { self.normalize_weekdays(name, value, &origin) } else { value };
+        key.kind.check(&value).map_err(|why| value_error(name, &origin, why))?;
         self.values.insert(key.name, (value, origin));
         Ok(())
     }
 }
 
-fn scalar(value: &toml::de::DeValue<'_>, name: &str, origin: &Origin) -> Result<String, ConfigError> {
+fn scalar(value: &toml::de::DeValue<'_>, name: &str, origin: &ConfigOrigin) -> Result<String, ConfigError> {
     match value {
         DeValue::String(text) => Ok(text.to_string()),
         DeValue::Integer(number) => Ok(number.to_string()),
         DeValue::Boolean(yes) => Ok(yes.to_string()),
         _ => match keys::find(name) {
-            Some(key) => Err(wrong(name, origin, format!("{} is expected", key.kind.allowed()))),
-            None => Err(unknown(name, origin)),
+            Some(key) => Err(value_error(name, origin, format!("expected {}", key.kind.allowed()))),
+            None => Err(unknown_key_error(name, origin)),
         },
     }
 }
 
-fn unknown(name: &str, origin: &Origin) -> ConfigError {
+fn unknown_key_error(name: &str, origin: &ConfigOrigin) -> ConfigError {
     ConfigError::UnknownKey {
         origin: origin.to_string(),
         key: name.to_owned(),
@@ -416,7 +418,7 @@ fn unknown(name: &str, origin: &Origin) -> ConfigError {
     }
 }
 
-fn wrong(name: &str, origin: &Origin, why: String) -> ConfigError {
+fn value_error(name: &str, origin: &ConfigOrigin, why: String) -> ConfigError {
     ConfigError::Value { origin: origin.to_string(), key: name.to_owned(), why }
 }
 

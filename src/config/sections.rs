@@ -1,4 +1,4 @@
-//! One small struct a concern, made from the layers once at start.
+//! Typed configuration, with one struct per section, built once at startup.
 
 mod http;
 mod push;
@@ -8,7 +8,7 @@ pub use http::HttpConfig;
 pub use push::PushConfig;
 pub use router::RouterConfig;
 
-use super::layers::{ConfigError, GoalSetting, Layers, WebhookSetting};
+use super::layers::{ConfigError, ConfiguredGoalOverride, ConfigLayers, WebhookConfig};
 use super::value;
 use crate::model::Millis;
 use std::collections::BTreeMap;
@@ -16,265 +16,266 @@ use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// The whole configuration, checked.
+/// The complete, validated configuration.
 #[derive(Debug, Clone)]
 pub struct Config {
-    /// Where the fleet is remembered; empty: not said.
+    /// URL of the fleet's database. Empty if unset.
     pub database_url: String,
-    /// The file with its password, which may change.
+    /// File with the database password, which may be rotated.
     pub database_password_file: Option<PathBuf>,
-    /// Where goals are asked of it as a role of its own; empty: not said.
+    /// URL of the fleet's database with a dedicated role for goals. Empty if unset.
     pub goals_url: String,
-    /// Other databases that goals may be asked of: names and URLs.
+    /// URLs of other databases that goals can query, by name.
     pub databases: BTreeMap<String, String>,
-    /// The API.
+    /// API settings.
     pub http: HttpConfig,
-    /// Goals and repairs.
+    /// Goal and repair settings.
     pub goals: GoalsConfig,
-    /// What holds for the fleet.
+    /// Fleet-wide policy.
     pub fleet: FleetConfig,
-    /// Asking agents.
-    pub observe: ObserveConfig,
-    /// Findings to attempts.
+    /// Agent status polling.
+    pub heartbeat: ObserveConfig,
+    /// Dispatch settings.
     pub dispatch: DispatchConfig,
-    /// Workers.
+    /// Worker settings.
     pub worker: WorkerConfig,
-    /// The queue.
+    /// Queue settings.
     pub queue: QueueConfig,
-    /// When the database is slow.
-    pub pressure: PressureConfig,
-    /// The audit of the suspects.
-    pub audit: AuditConfig,
-    /// How long what has ended is kept.
+    /// Backpressure thresholds.
+    pub backpressure: BackpressureConfig,
+    /// Background scan settings.
+    pub background_scan: BackgroundScanConfig,
+    /// History retention.
     pub retention: RetentionConfig,
-    /// Pushes.
+    /// Push settings.
     pub push: PushConfig,
-    /// Routers.
+    /// Router settings.
     pub router: RouterConfig,
-    /// Agents.
+    /// Agent settings.
     pub agent: AgentConfig,
-    /// Whom events are told.
-    pub webhooks: Vec<WebhookSetting>,
+    /// Webhooks that receive events.
+    pub webhooks: Vec<WebhookConfig>,
 }
 
-/// `goals.*`, `repairs.*`
+/// The `goals.*` and `repairs.*` keys.
 #[derive(Debug, Clone)]
 pub struct GoalsConfig {
     /// Directory of goal files.
     pub directory: PathBuf,
     /// Directory of repair files.
     pub repairs: PathBuf,
-    /// When goals that name no schedule are evaluated.
+    /// Default evaluation schedule.
     pub schedule: cron::Schedule,
-    /// How often files are looked at.
-    pub poll: Duration,
-    /// Goals evaluated at a time.
-    pub parallel: usize,
-    /// What is set over goals' files here.
-    pub settings: Vec<GoalSetting>,
+    /// Interval between checks for edited files.
+    pub poll_interval: Duration,
+    /// Number of goals evaluated concurrently.
+    pub concurrency: usize,
+    /// Goal overrides from the configuration.
+    pub overrides: Vec<ConfiguredGoalOverride>,
 }
 
-/// `fleet.*`
+/// The `fleet.*` keys.
 #[derive(Debug, Clone, Copy)]
 pub struct FleetConfig {
-    /// Offline time before replicas stop to count.
+    /// Offline time after which replicas stop counting.
     pub grace: Millis,
-    /// Time that a rack that is silent as a whole is waited for.
+    /// Grace period when a whole rack is down.
     pub rack_grace: Millis,
-    /// Percent of a disk that new copies may fill.
-    pub fill_limit: i64,
+    /// Maximum disk utilization for placing new replicas, in percent.
+    pub max_utilization: i64,
 }
 
-/// `observe.*`
+/// The `observe.*` keys.
 #[derive(Debug, Clone, Copy)]
 pub struct ObserveConfig {
-    /// Time between two questions.
-    pub period: Duration,
-    /// Longest wait for a status.
+    /// Interval between status requests.
+    pub interval: Duration,
+    /// Timeout for a status request.
     pub timeout: Duration,
 }
 
-/// `dispatch.*`
+/// The `dispatch.*` keys.
 #[derive(Debug, Clone, Copy)]
 pub struct DispatchConfig {
-    /// Time between two rounds.
-    pub period: Duration,
-    /// Attempts in the whole fleet.
+    /// Interval between dispatch rounds.
+    pub interval: Duration,
+    /// Maximum queued and running attempts in the fleet.
     pub in_flight: u32,
 }
 
-/// `worker.*`
+/// The `worker.*` keys.
 #[derive(Debug, Clone, Copy)]
 pub struct WorkerConfig {
-    /// Attempts at a time.
+    /// Maximum concurrent attempts.
     pub concurrency: usize,
-    /// How long a silent worker keeps an attempt.
+    /// Duration of a lease on an attempt.
     pub lease: Millis,
-    /// How long attempts may still take when asked to stop.
+    /// How long attempts may continue during shutdown.
     pub shutdown_grace: Duration,
-    /// Address of a worker's own pages.
-    pub listen: Option<SocketAddr>,
-    /// Whether operators' own programs run.
+    /// Address of the health and metrics endpoints.
+    pub metrics_listen: Option<SocketAddr>,
+    /// Whether exec repairs run on this worker.
     pub exec: bool,
 }
 
-/// `queue.*`
+/// The `queue.*` keys.
 #[derive(Debug, Clone)]
 pub struct QueueConfig {
-    /// Time between two looks without a reminder.
-    pub sweep: Duration,
-    /// Where Redis is; empty: there is none.
-    pub redis: String,
-    /// The file of its password.
+    /// Interval between database polls when no notification arrives.
+    pub poll_interval: Duration,
+    /// Redis URL. Empty if Redis is not used.
+    pub redis_url: String,
+    /// File with the Redis password.
     pub redis_password_file: Option<PathBuf>,
-    /// Most reminders that it holds.
-    pub window: usize,
+    /// Maximum notifications stored in Redis.
+    pub redis_max_notifications: usize,
 }
 
-/// `pressure.*`
+/// The `pressure.*` keys.
 #[derive(Debug, Clone, Copy)]
-pub struct PressureConfig {
-    /// Longer is slow.
-    pub round_trip: Duration,
-    /// Further behind is slow; zero: nobody minds.
-    pub lag: Duration,
+pub struct BackpressureConfig {
+    /// Database round-trip time above which backpressure applies.
+    pub max_latency: Duration,
+    /// Replication lag above which backpressure applies. Zero disables the check.
+    pub max_replication_lag: Duration,
 }
 
-/// `audit.*`
+/// The `audit.*` keys, which configure the background scan.
 #[derive(Debug, Clone, Copy)]
-pub struct AuditConfig {
-    /// Ids at a time; 0: none.
-    pub slice: u32,
-    /// How long a slice stands.
-    pub period: Duration,
+pub struct BackgroundScanConfig {
+    /// IDs per batch. 0 disables the scan.
+    pub batch_size: u32,
+    /// How long each batch stays active.
+    pub interval: Duration,
 }
 
-/// `retention.*`
+/// The `retention.*` keys.
 #[derive(Debug, Clone, Copy)]
 pub struct RetentionConfig {
-    /// Closed findings.
+    /// Retention of closed findings.
     pub findings: Duration,
-    /// Ended attempts.
+    /// Retention of finished attempts.
     pub attempts: Duration,
-    /// Successes of attempts that only looked or tidied, and the findings that closed with them.
-    pub routine: Duration,
-    /// Evaluations.
+    /// Retention of successful checks and maintenance attempts, and of the findings that they
+    /// closed.
+    pub maintenance: Duration,
+    /// Retention of evaluations.
     pub evaluations: Duration,
-    /// Closed pushes.
+    /// Retention of closed pushes.
     pub pushes: Duration,
-    /// Who changed what.
+    /// Retention of the audit log.
     pub audit: Duration,
 }
 
-/// `agent.*`
+/// The `agent.*` keys.
 #[derive(Debug, Clone)]
 pub struct AgentConfig {
-    /// Bytes it says it has; none: the whole disk.
+    /// Reported capacity in bytes, or `None` for the whole disk.
     pub capacity: Option<i64>,
-    /// Bytes per second that all copies share, in and out; 0: no bound.
+    /// Total bytes per second for incoming and outgoing replica transfers. 0 means no limit.
     pub bytes_per_second: i64,
-    /// Reads by git at a time.
-    pub reads: usize,
-    /// Packs of pushes that are taken in at a time.
-    pub push_packs: usize,
-    /// Pushes between their announcement and their end.
-    pub pushes: usize,
-    /// How long one that nobody goes on with is kept.
-    pub push_wait: Duration,
+    /// Maximum concurrent git reads.
+    pub max_concurrent_reads: usize,
+    /// Maximum concurrent pack uploads for pushes.
+    pub max_concurrent_uploads: usize,
+    /// Maximum pushes in progress.
+    pub max_open_pushes: usize,
+    /// How long an abandoned push is kept.
+    pub push_idle_timeout: Duration,
     /// Bytes per second for background verification of pack checksums; 0 disables it.
     pub pack_verify_rate: i64,
-    /// What is made of faults in pushed objects; empty: what git makes of them.
+    /// Severity overrides for fsck checks on pushed objects. Empty for the defaults.
     pub fsck: String,
-    /// Shortest time between two sweeps.
-    pub sweep: Duration,
+    /// Minimum interval between inventory scans.
+    pub scan_interval: Duration,
 }
 
 impl Config {
-    /// Reads the layers' values into types.
+    /// Parses the layered values into typed settings.
     ///
     /// # Errors
-    /// When a value is not of its key's kind; the layers have checked that already.
-    pub fn from_layers(layers: &Layers) -> Result<Self, ConfigError> {
-        let read = Reader { layers };
-        let capacity = read.as_kind("agent.capacity", value::size)?;
+    /// Fails if a value is invalid for its key, although the layers have already checked this.
+    pub fn from_layers(layers: &ConfigLayers) -> Result<Self, ConfigError> {
+        let reader = ConfigReader { layers };
+        let capacity = reader.parse_with("agent.capacity", value::size)?;
         Ok(Self {
-            database_url: read.database_url()?,
-            database_password_file: read.file("database.password_file"),
+            database_url: reader.database_url()?,
+            database_password_file: reader.file("database.password_file"),
             goals_url: layers.text("database.goals_url"),
             databases: layers.databases().map(|(name, url, _)| (name.to_owned(), url.to_owned())).collect(),
-            http: read.http()?,
+            http: reader.http()?,
             goals: GoalsConfig {
                 directory: layers.text("goals.directory").into(),
                 repairs: layers.text("repairs.directory").into(),
-                schedule: read.as_kind("goals.schedule", value::schedule)?,
-                poll: read.duration("goals.poll")?,
-                parallel: read.count("goals.parallel")? as usize,
-                settings: layers.goal_settings(),
+                schedule: reader.parse_with("goals.schedule", value::schedule)?,
+                poll_interval: reader.duration("goals.poll")?,
+                concurrency: reader.count("goals.parallel")? as usize,
+                overrides: layers.goal_overrides(),
             },
             fleet: FleetConfig {
-                grace: read.as_kind("fleet.grace", value::duration)?,
-                rack_grace: read.as_kind("fleet.rack_grace", value::duration)?,
-                fill_limit: i64::from(read.count("fleet.fill_limit")?),
+                grace: reader.parse_with("fleet.grace", value::duration)?,
+                rack_grace: reader.parse_with("fleet.rack_grace", value::duration)?,
+                max_utilization: i64::from(reader.count("fleet.fill_limit")?),
             },
-            observe: ObserveConfig {
-                period: read.duration("observe.period")?,
-                timeout: read.duration("observe.timeout")?,
+            heartbeat: ObserveConfig {
+                interval: reader.duration("observe.period")?,
+                timeout: reader.duration("observe.timeout")?,
             },
             dispatch: DispatchConfig {
-                period: read.duration("dispatch.period")?,
-                in_flight: read.count("dispatch.in_flight")?,
+                interval: reader.duration("dispatch.period")?,
+                in_flight: reader.count("dispatch.in_flight")?,
             },
             worker: WorkerConfig {
-                concurrency: read.count("worker.concurrency")? as usize,
-                lease: read.as_kind("worker.lease", value::duration)?,
-                shutdown_grace: read.duration("worker.shutdown_grace")?,
-                listen: read.maybe("worker.listen", value::address)?,
-                exec: read.as_kind("worker.exec", value::switch)?,
+                concurrency: reader.count("worker.concurrency")? as usize,
+                lease: reader.parse_with("worker.lease", value::duration)?,
+                shutdown_grace: reader.duration("worker.shutdown_grace")?,
+                metrics_listen: reader.parse_optional("worker.listen", value::address)?,
+                exec: reader.parse_with("worker.exec", value::boolean)?,
             },
             queue: QueueConfig {
-                sweep: read.duration("queue.sweep")?,
-                redis: layers.text("queue.redis"),
-                redis_password_file: read.file("queue.redis_password_file"),
-                window: read.count("queue.window")? as usize,
+                poll_interval: reader.duration("queue.sweep")?,
+                redis_url: layers.text("queue.redis"),
+                redis_password_file: reader.file("queue.redis_password_file"),
+                redis_max_notifications: reader.count("queue.window")? as usize,
             },
-            pressure: PressureConfig {
-                round_trip: read.duration("pressure.round_trip")?,
-                lag: read.duration("pressure.lag")?,
+            backpressure: BackpressureConfig {
+                max_latency: reader.duration("pressure.round_trip")?,
+                max_replication_lag: reader.duration("pressure.lag")?,
             },
-            audit: AuditConfig { slice: read.count("audit.slice")?, period: read.duration("audit.period")? },
+            background_scan: BackgroundScanConfig { batch_size: reader.count("audit.slice")?, interval: reader.duration("audit.period")? },
             retention: RetentionConfig {
-                findings: read.duration("retention.findings")?,
-                attempts: read.duration("retention.attempts")?,
-                routine: read.duration("retention.routine")?,
-                evaluations: read.duration("retention.evaluations")?,
-                pushes: read.duration("retention.pushes")?,
-                audit: read.duration("retention.audit")?,
+                findings: reader.duration("retention.findings")?,
+                attempts: reader.duration("retention.attempts")?,
+                maintenance: reader.duration("retention.routine")?,
+                evaluations: reader.duration("retention.evaluations")?,
+                pushes: reader.duration("retention.pushes")?,
+                audit: reader.duration("retention.audit")?,
             },
-            push: read.push()?,
-            router: read.router()?,
+            push: reader.push()?,
+            router: reader.router()?,
             agent: AgentConfig {
                 capacity: (capacity > 0).then_some(capacity),
-                bytes_per_second: read.as_kind("agent.bytes_per_second", value::size)?,
-                reads: read.count("agent.reads")? as usize,
-                push_packs: read.count("agent.push_packs")? as usize,
-                pushes: read.count("agent.pushes")? as usize,
-                pack_verify_rate: read.as_kind("agent.pack_verify_rate", value::size)?,
-                push_wait: read.duration("agent.push_wait")?,
+                bytes_per_second: reader.parse_with("agent.bytes_per_second", value::size)?,
+                max_concurrent_reads: reader.count("agent.reads")? as usize,
+                max_concurrent_uploads: reader.count("agent.push_packs")? as usize,
+                max_open_pushes: reader.count("agent.pushes")? as usize,
+                pack_verify_rate: reader.parse_with("agent.pack_verify_rate", value::size)?,
+                push_idle_timeout: reader.duration("agent.push_wait")?,
                 fsck: layers.text("agent.fsck"),
-                sweep: read.duration("agent.sweep")?,
+                scan_interval: reader.duration("agent.sweep")?,
             },
             webhooks: layers.webhooks()?,
         })
     }
 }
 
-struct Reader<'a> {
-    layers: &'a Layers,
+struct ConfigReader<'a> {
+    layers: &'a ConfigLayers,
 }
 
-impl Reader<'_> {
-    fn as_kind<T>(&self, key: &str, read: impl Fn(&str) -> Result<T, String>) -> Result<T, ConfigError> {
-        read(&self.layers.text(key)).map_err(|why| ConfigError::Value {
+impl ConfigReader<'_> {
+    fn parse_with<T>(&self, key: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<T, ConfigError> {
+        parse(&self.layers.text(key)).map_err(|why| ConfigError::Value {
             origin: "configuration".into(),
             key: key.to_owned(),
             why,
@@ -282,33 +283,33 @@ impl Reader<'_> {
     }
 
     fn duration(&self, key: &str) -> Result<Duration, ConfigError> {
-        let ms = self.as_kind(key, value::duration)?;
+        let ms = self.parse_with(key, value::duration)?;
         Ok(Duration::from_millis(u64::try_from(ms).unwrap_or_default()))
     }
 
-    /// Nothing where the value is empty.
-    fn maybe<T>(&self, key: &str, of: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
-        if self.layers.text(key).is_empty() { Ok(None) } else { self.as_kind(key, of).map(Some) }
+    /// Parses a value, or returns `None` if it is empty.
+    fn parse_optional<T>(&self, key: &str, parse: impl Fn(&str) -> Result<T, String>) -> Result<Option<T>, ConfigError> {
+        if self.layers.text(key).is_empty() { Ok(None) } else { self.parse_with(key, parse).map(Some) }
     }
 
-    /// With the password of its file.
+    /// Returns the database URL with the password from the password file.
     fn database_url(&self) -> Result<String, ConfigError> {
         let url = self.layers.text("database.url");
         let Some(path) = self.file("database.password_file") else { return Ok(url) };
         let text = std::fs::read_to_string(&path)
             .map_err(|error| ConfigError::Unreadable { path, why: error.to_string() })?;
-        // A service manager hands over an empty file where there is none.
+        // A service manager supplies an empty file when no password is set.
         let password = text.trim_end_matches(['\r', '\n']);
         Ok(if password.is_empty() { url } else { value::with_password(&url, password) })
     }
 
-    /// A path; nothing where the value is empty.
+    /// Returns a path, or `None` if the value is empty.
     fn file(&self, key: &str) -> Option<PathBuf> {
         Some(self.layers.text(key)).filter(|path| !path.is_empty()).map(PathBuf::from)
     }
 
     fn count(&self, key: &str) -> Result<u32, ConfigError> {
-        self.as_kind(key, |text| value::count(text, 0, u32::MAX))
+        self.parse_with(key, |text| value::count(text, 0, u32::MAX))
     }
 }
 

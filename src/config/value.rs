@@ -1,56 +1,57 @@
-//! What values are: durations, sizes, counts, addresses, schedules. Text in, a checked value out.
+//! Parsers for configuration values: durations, sizes, counts, addresses and schedules.
 
-use crate::model::amount::fraction_hint;
+use crate::model::humanize::fraction_hint;
 use crate::model::token::UnknownWord;
-use crate::model::wire::read::Filter;
-use crate::model::{LONGEST_LEASE, Millis};
+use crate::model::wire::read::CloneFilter;
+use crate::model::{MAX_LEASE_DURATION, Millis};
 use std::net::SocketAddr;
 
-/// What a key's value is.
+/// Type of a configuration value.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// Any text.
+pub enum ValueKind {
+    /// Any string.
     Text,
-    /// A length of time: `20s`, `1h30m`.
+    /// A duration, such as `20s` or `1h30m`.
     Duration,
-    /// A length of time that is no longer than any lease.
+    /// A duration of at most the maximum lease.
     Lease,
-    /// Bytes: `10GiB`.
+    /// A size in bytes, such as `10GiB`.
     Size,
-    /// A whole number within bounds.
+    /// An integer within a range.
     Count {
-        /// Smallest.
+        /// Inclusive minimum.
         min: u32,
-        /// Largest.
+        /// Inclusive maximum.
         max: u32,
     },
     /// `true` or `false`.
-    Switch,
-    /// Who somebody is who asks from this machine without a token: `admin` or `token`.
+    Boolean,
+    /// Access for local requests without a token: `admin` or `token`.
     Loopback,
-    /// `HOST:PORT`, numbers only.
+    /// `IP:PORT`. Host names are not accepted.
     Address,
-    /// As an address; may be empty.
-    MaybeAddress,
+    /// `IP:PORT`; may be empty.
+    OptionalAddress,
     /// `sqlite:PATH` or `postgres://…`; may be empty.
     DatabaseUrl,
     /// `redis://…` or `rediss://…`; may be empty.
     RedisUrl,
-    /// Cron with seconds.
+    /// A cron expression with seconds.
     Schedule,
     /// `http://…` or `https://…`; may be empty.
     HttpUrl,
-    /// `http://HOST:PORT` of whoever takes traces; may be empty, and is where this program sends none.
+    /// `http://HOST:PORT` of a trace collector; may be empty, and must be without the `otlp`
+    /// feature.
     Collector,
-    /// Kinds of filters of partial clones, separated by spaces; may be empty.
+    /// Partial clone filter kinds, separated by spaces; may be empty.
     Filters,
 }
 
-impl Kind {
-    /// Checks a value; the error says what is allowed.
+impl ValueKind {
+    /// Validates a value.
     ///
     /// # Errors
-    /// With a sentence.
+    /// Returns a message that describes the allowed values.
     pub fn check(self, text: &str) -> Result<(), String> {
         match self {
             Self::Text => Ok(()),
@@ -58,12 +59,12 @@ impl Kind {
             Self::Lease => lease(text),
             Self::Size => size(text).map(|_| ()),
             Self::Count { min, max } => count(text, min, max).map(|_| ()),
-            Self::Switch => switch(text).map(|_| ()),
+            Self::Boolean => boolean(text).map(|_| ()),
             Self::Loopback if matches!(text, "admin" | "token") => Ok(()),
             Self::Loopback => Err(format!("{text:?} is neither admin nor token")),
             Self::Address => address(text).map(|_| ()),
-            Self::MaybeAddress if text.is_empty() => Ok(()),
-            Self::MaybeAddress => address(text).map(|_| ()),
+            Self::OptionalAddress if text.is_empty() => Ok(()),
+            Self::OptionalAddress => address(text).map(|_| ()),
             Self::DatabaseUrl => database_url(text),
             Self::RedisUrl => redis_url(text),
             Self::Schedule => schedule(text).map(|_| ()),
@@ -73,43 +74,43 @@ impl Kind {
         }
     }
 
-    /// What may be written, for people.
+    /// Describes the allowed values.
     #[must_use]
     pub const fn allowed(self) -> &'static str {
         match self {
-            Self::Text => "a text",
+            Self::Text => "a string",
             Self::Duration => "a duration such as 500ms, 20s, 30m, 2h, 7d",
-            Self::Lease => "a duration such as 20s, of 10m at most",
+            Self::Lease => "a duration such as 20s, at most 10m",
             Self::Size => "a size such as 0, 512MiB, 10GiB",
             Self::Count { .. } => "a whole number",
-            Self::Switch => "true or false",
+            Self::Boolean => "true or false",
             Self::Loopback => "admin or token",
-            Self::Address | Self::MaybeAddress => "an address such as 127.0.0.1:7080",
+            Self::Address | Self::OptionalAddress => "an address such as 127.0.0.1:7080",
             Self::DatabaseUrl => "sqlite:PATH or postgres://…",
             Self::RedisUrl => "redis://HOST:PORT or rediss://HOST:PORT",
-            Self::Schedule => "cron with seconds, such as 0 */2 * * * *",
+            Self::Schedule => "a cron expression with seconds, such as 0 */2 * * * *",
             Self::HttpUrl => "http://HOST:PORT/PATH",
             Self::Collector => "http://HOST:PORT",
-            Self::Filters => "kinds of filters, such as blob:none tree",
+            Self::Filters => "filter kinds, such as blob:none tree",
         }
     }
 }
 
-/// Reads `500ms`, `20s`, `1h30m`, `7d` as milliseconds.
+/// Parses a duration such as `500ms`, `20s`, `1h30m` or `7d` into milliseconds.
 ///
 /// # Errors
-/// When it is not of that form, or too long.
+/// Fails on invalid syntax or overflow.
 pub fn duration(text: &str) -> Result<Millis, String> {
-    let wrong =
+    let invalid =
         || format!("{text:?} is not a duration such as 500ms, 20s, 30m, 2h, 7d{}", fraction_hint(text));
     let mut total: Millis = 0;
     let mut rest = text.trim();
     if rest.is_empty() {
-        return Err(wrong());
+        return Err(invalid());
     }
     while !rest.is_empty() {
-        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(wrong)?;
-        let number: Millis = rest[..digits].parse().map_err(|_| wrong())?;
+        let digits = rest.find(|c: char| !c.is_ascii_digit()).ok_or_else(invalid)?;
+        let number: Millis = rest[..digits].parse().map_err(|_| invalid())?;
         let after = &rest[digits..];
         let letters = after.find(|c: char| !c.is_ascii_alphabetic()).unwrap_or(after.len());
         let unit: Millis = match &after[..letters] {
@@ -118,30 +119,30 @@ pub fn duration(text: &str) -> Result<Millis, String> {
             "m" => 60_000,
             "h" => 3_600_000,
             "d" => 86_400_000,
-            _ => return Err(wrong()),
+            _ => return Err(invalid()),
         };
-        total = number.checked_mul(unit).and_then(|part| total.checked_add(part)).ok_or_else(wrong)?;
+        total = number.checked_mul(unit).and_then(|part| total.checked_add(part)).ok_or_else(invalid)?;
         rest = &after[letters..];
     }
     Ok(total)
 }
 
 fn lease(text: &str) -> Result<(), String> {
-    if duration(text)? > LONGEST_LEASE {
-        return Err(format!("{text:?} is longer than {} minutes", LONGEST_LEASE / 60_000));
+    if duration(text)? > MAX_LEASE_DURATION {
+        return Err(format!("{text:?} is longer than {} minutes", MAX_LEASE_DURATION / 60_000));
     }
     Ok(())
 }
 
-/// Reads `1048576`, `512MiB`, `10GiB` as bytes.
+/// Parses a size such as `1048576`, `512MiB` or `10GiB` into bytes.
 ///
 /// # Errors
-/// When it is not of that form, or too large.
+/// Fails on invalid syntax or overflow.
 pub fn size(text: &str) -> Result<i64, String> {
-    let wrong = || format!("{text:?} is not a size such as 0, 512MiB, 10GiB{}", fraction_hint(text));
+    let invalid = || format!("{text:?} is not a size such as 0, 512MiB, 10GiB{}", fraction_hint(text));
     let text_trimmed = text.trim();
     let digits = text_trimmed.find(|c: char| !c.is_ascii_digit()).unwrap_or(text_trimmed.len());
-    let number: i64 = text_trimmed[..digits].parse().map_err(|_| wrong())?;
+    let number: i64 = text_trimmed[..digits].parse().map_err(|_| invalid())?;
     let unit: i64 = match text_trimmed[digits..].trim() {
         "" | "B" => 1,
         "kB" => 1_000,
@@ -152,23 +153,23 @@ pub fn size(text: &str) -> Result<i64, String> {
         "MiB" => 1 << 20,
         "GiB" => 1 << 30,
         "TiB" => 1 << 40,
-        _ => return Err(wrong()),
+        _ => return Err(invalid()),
     };
-    number.checked_mul(unit).ok_or_else(wrong)
+    number.checked_mul(unit).ok_or_else(invalid)
 }
 
-/// Reads `true` or `false`.
+/// Parses `true` or `false`.
 ///
 /// # Errors
-/// When it is neither.
-pub fn switch(text: &str) -> Result<bool, String> {
+/// Fails on any other value.
+pub fn boolean(text: &str) -> Result<bool, String> {
     text.trim().parse().map_err(|_| format!("{text:?} is neither true nor false"))
 }
 
-/// Reads a whole number within bounds.
+/// Parses an integer within an inclusive range.
 ///
 /// # Errors
-/// When it is none, or out of bounds.
+/// Fails on invalid syntax or a value out of range.
 pub fn count(text: &str, min: u32, max: u32) -> Result<u32, String> {
     text.trim()
         .parse()
@@ -177,18 +178,18 @@ pub fn count(text: &str, min: u32, max: u32) -> Result<u32, String> {
         .ok_or_else(|| format!("{text:?} is not a whole number from {min} to {max}"))
 }
 
-/// Reads an address with a port.
+/// Parses an IP address with a port.
 ///
 /// # Errors
-/// When it is none.
+/// Fails on invalid syntax.
 pub fn address(text: &str) -> Result<SocketAddr, String> {
     text.trim().parse().map_err(|_| format!("{text:?} is not an address such as 127.0.0.1:7080"))
 }
 
-/// Reads a cron schedule with seconds.
+/// Parses a cron expression with seconds.
 ///
 /// # Errors
-/// Saying so where a five-field line lacks seconds.
+/// Fails on invalid syntax. For five fields, the error points out the missing seconds.
 pub fn schedule(text: &str) -> Result<cron::Schedule, String> {
     if text.split_whitespace().count() == 5 {
         return Err(format!(
@@ -196,8 +197,8 @@ pub fn schedule(text: &str) -> Result<cron::Schedule, String> {
             text.trim()
         ));
     }
-    crate::model::cron::read(text)
-        .map_err(|why| format!("{text:?} is not cron with seconds, such as \"0 */2 * * * *\": {why}"))
+    crate::model::cron::parse(text)
+        .map_err(|why| format!("{text:?} is not a cron expression with seconds, such as \"0 */2 * * * *\": {why}"))
 }
 
 fn http_url(text: &str) -> Result<(), String> {
@@ -205,7 +206,7 @@ fn http_url(text: &str) -> Result<(), String> {
     if text.is_empty() || known && !text.contains(char::is_whitespace) {
         return Ok(());
     }
-    Err(format!("{text:?} is not an address such as http://127.0.0.1:8080/path"))
+    Err(format!("{text:?} is not a URL such as http://127.0.0.1:8080/path"))
 }
 
 fn collector(text: &str) -> Result<(), String> {
@@ -213,7 +214,7 @@ fn collector(text: &str) -> Result<(), String> {
         return Ok(());
     }
     if cfg!(not(feature = "otlp")) {
-        return Err("this program was built without traces (cargo build --features otlp)".to_owned());
+        return Err("this binary was built without trace export (cargo build --features otlp)".to_owned());
     }
     if !text.starts_with("http://") {
         return Err(format!("{text:?} is not http://HOST:PORT"));
@@ -221,11 +222,11 @@ fn collector(text: &str) -> Result<(), String> {
     http_url(text)
 }
 
-/// Reads kinds of filters, separated by spaces.
+/// Parses space-separated filter kinds.
 ///
 /// # Errors
-/// When git knows no such filter.
-pub fn filters(text: &str) -> Result<Vec<Filter>, String> {
+/// Fails on an unknown filter.
+pub fn filters(text: &str) -> Result<Vec<CloneFilter>, String> {
     text.split_whitespace().map(|word| word.parse().map_err(|error: UnknownWord| error.to_string())).collect()
 }
 
@@ -244,27 +245,27 @@ fn redis_url(text: &str) -> Result<(), String> {
     Err(format!("{:?} is neither redis://HOST:PORT nor rediss://HOST:PORT", mask_url(text)))
 }
 
-/// A URL with this password, in place of any other.
+/// Returns the URL with its password set or replaced.
 #[must_use]
 pub fn with_password(url: &str, password: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
-    let (who, hosts) = rest[..end].rsplit_once('@').unwrap_or(("", &rest[..end]));
-    let user = who.split(':').next().unwrap_or_default();
-    let plain = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
+    let (user_info, hosts) = rest[..end].rsplit_once('@').unwrap_or(("", &rest[..end]));
+    let user = user_info.split(':').next().unwrap_or_default();
+    let is_unreserved = |byte: u8| byte.is_ascii_alphanumeric() || b"-._~".contains(&byte);
     let escaped: String = password
         .bytes()
-        .map(|byte| if plain(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
+        .map(|byte| if is_unreserved(byte) { char::from(byte).to_string() } else { format!("%{byte:02X}") })
         .collect();
     format!("{scheme}://{user}:{escaped}@{hosts}{}", &rest[end..])
 }
 
-/// A database URL without its password.
+/// Masks the password in a database URL.
 #[must_use]
 pub fn mask_url(url: &str) -> String {
     let Some((scheme, rest)) = url.split_once("://") else { return url.to_owned() };
     let end = rest.find(['/', '?']).unwrap_or(rest.len());
-    // A password may hold an unescaped @: the last one before the path ends the user part.
+    // A password may contain an unescaped @, so the last one before the path ends the user info.
     let masked = match rest[..end].rfind('@') {
         Some(at) => match rest[..at].split_once(':') {
             Some((user, _)) => format!("{user}:…{}", &rest[at..]),
@@ -288,60 +289,60 @@ mod tests {
     use super::*;
 
     #[test]
-    fn durations_are_read_with_units_and_refused_without() {
+    fn durations_require_units() {
         assert_eq!(duration("20s"), Ok(20_000));
         assert_eq!(duration("1h30m"), Ok(5_400_000));
         assert_eq!(duration("500ms"), Ok(500));
-        for wrong in ["", "20", "s", "20 s", "1y", "99999999999999d"] {
-            assert!(duration(wrong).is_err(), "{wrong:?} must be refused");
+        for invalid in ["", "20", "s", "20 s", "1y", "99999999999999d"] {
+            assert!(duration(invalid).is_err(), "{invalid:?} must be rejected");
         }
-        assert_eq!(Kind::Lease.check("10m"), Ok(()));
-        assert_eq!(Kind::Lease.check("11m"), Err("\"11m\" is longer than 10 minutes".to_owned()));
+        assert_eq!(ValueKind::Lease.check("10m"), Ok(()));
+        assert_eq!(ValueKind::Lease.check("11m"), Err("\"11m\" is longer than 10 minutes".to_owned()));
     }
 
     #[test]
-    fn sizes_are_read_in_binary_and_decimal_units() {
+    fn parses_binary_and_decimal_sizes() {
         assert_eq!(size("10GiB"), Ok(10 << 30));
         assert_eq!(size("1MB"), Ok(1_000_000));
         assert_eq!(size("0"), Ok(0));
         assert!(size("1.5GiB").unwrap_err().ends_with("10GiB; fractions are not allowed: write 1536MiB"));
         assert!(duration("1.5h").unwrap_err().ends_with("7d; fractions are not allowed: write 90m"));
-        for wrong in ["", "GiB", "1gib", "-1", "99999999999TiB"] {
-            assert!(size(wrong).is_err(), "{wrong:?} must be refused");
+        for invalid in ["", "GiB", "1gib", "-1", "99999999999TiB"] {
+            assert!(size(invalid).is_err(), "{invalid:?} must be rejected");
         }
     }
 
     #[test]
-    fn a_schedule_of_five_fields_is_told_that_it_lacks_seconds() {
+    fn five_field_schedule_reports_missing_seconds() {
         assert!(schedule("*/5 * * * * *").is_ok());
         assert!(schedule("0 0 3 * * 1").unwrap_err().contains("weekdays are written SUN to SAT"));
         assert!(schedule("*/5 * * * *").is_err_and(|error| error.contains("seconds come first")));
         let error = schedule("whenever it suits you or not").unwrap_err();
-        let said = "such as \"0 */2 * * * *\": seconds are 0 to 59, and \"whenever\" was given";
-        assert!(error.ends_with(said), "{error}");
+        let expected = "such as \"0 */2 * * * *\": seconds are 0 to 59, and \"whenever\" was given";
+        assert!(error.ends_with(expected), "{error}");
     }
 
     #[test]
-    fn traces_are_sent_in_plain_and_only_by_a_program_that_can() {
-        let said = |text| Kind::Collector.check(text).err().unwrap_or_default();
-        assert_eq!(said(""), "");
+    fn collector_requires_plain_http_and_otlp_feature() {
+        let error_for = |text| ValueKind::Collector.check(text).err().unwrap_or_default();
+        assert_eq!(error_for(""), "");
         if cfg!(feature = "otlp") {
-            assert_eq!(said("http://127.0.0.1:4318"), "");
-            assert_eq!(said("https://traces.example"), "\"https://traces.example\" is not http://HOST:PORT");
+            assert_eq!(error_for("http://127.0.0.1:4318"), "");
+            assert_eq!(error_for("https://traces.example"), "\"https://traces.example\" is not http://HOST:PORT");
         } else {
-            assert!(said("http://127.0.0.1:4318").contains("built without traces"));
+            assert!(error_for("http://127.0.0.1:4318").contains("built without trace export"));
         }
     }
 
     #[test]
-    fn a_password_is_put_in_escaped() {
+    fn with_password_escapes_special_characters() {
         assert_eq!(with_password("postgres://me@h/db", "a/b@c%"), "postgres://me:a%2Fb%40c%25@h/db");
         assert_eq!(with_password("postgres://me:old@h,i/db?x=1", "new"), "postgres://me:new@h,i/db?x=1");
         assert_eq!(with_password("sqlite:trued.db", "new"), "sqlite:trued.db");
     }
 
     #[test]
-    fn passwords_never_show() {
+    fn mask_url_hides_passwords() {
         assert_eq!(mask_url("postgres://me:se@cret@host/db"), "postgres://me:…@host/db");
         assert_eq!(
             mask_url("postgres://me@host/db?password=secret&x=1"),

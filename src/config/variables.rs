@@ -1,10 +1,12 @@
 //! Variables of the environment that begin with `TRUED_` and name no key: what was probably meant.
 //!
-//! They are told and not refused: others set such names too, a cluster's scheduler for a service that is called trued.
+//! They are told and not refused: others set such names too, a cluster's scheduler for a service
+//! that is called trued.
 
 use super::keys::KEYS;
 
-/// Variables that are no keys of the configuration, and have a meaning: the address of the API, and a token for it.
+/// Variables that are no keys of the configuration, and have a meaning: the address of the API, and
+/// a token for it.
 const OTHERS: &[&str] = &["TRUED_URL", "TRUED_TOKEN"];
 
 /// What begins so is the suite's own.
@@ -45,7 +47,8 @@ fn is_schedulers(rest: &str, value: &str) -> bool {
     rest.starts_with("SERVICE_") || rest.starts_with("PORT_") || (rest == "PORT" && value.contains("://"))
 }
 
-/// The variables that were meant: of the keys that are called so in any section, else of the nearest one.
+/// The variables that were meant: of the keys that are called so in any section, else of the
+/// nearest one.
 fn likely(word: &str) -> Vec<String> {
     let variable = |key: &str| format!("TRUED_{}", key.to_uppercase().replace('.', "__"));
     let called = KEYS.iter().map(|key| key.name);

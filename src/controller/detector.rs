@@ -1,77 +1,77 @@
-//! One fileserver's health from what was seen of it: pure.
+//! Pure failure detector that derives a fileserver's health from heartbeats.
 //!
-//! One missed status makes it suspect, and it is then asked every second; three in a row
-//! make it offline. An agent that answers and says that something is wrong with it counts
-//! as a missed one. Time offline adds up over flaps and is forgotten only after a long time
-//! online, so that a fileserver which comes and goes does not count for ever.
+//! One missed heartbeat makes the fileserver suspect, and it is then polled every second. Three
+//! consecutive misses make it offline. A response that reports a problem counts as a miss. Offline
+//! time accumulates across flaps and resets only after a long time online, so a flapping fileserver
+//! eventually stops counting.
 
 use crate::model::Millis;
 use crate::model::fleet::{Fileserver, Health};
 use std::time::Duration;
 
-/// As many statuses missed in a row make a fileserver offline.
-const MISSES: u32 = 3;
+/// Consecutive missed heartbeats after which a fileserver is offline.
+const OFFLINE_AFTER_MISSES: u32 = 3;
 
-/// Between two looks at most this much time is added to what was spent offline: a clock
-/// that jumps by an hour must not use up anybody's grace.
-const LONGEST_STEP: Millis = 30_000;
+/// Maximum offline time added between two observations, so that a clock jump cannot consume the
+/// grace period.
+const MAX_CLOCK_STEP: Millis = 30_000;
 
-/// How often agents are asked. From the death of an agent to `offline` it takes at most
-/// `online + 2 × suspect + timeout`, 13 s as shipped.
+/// Heartbeat timing. A dead agent is marked `offline` within `online + 2 × suspect + timeout`, 13 s
+/// by default.
 #[derive(Debug, Clone, Copy)]
-pub struct Pace {
-    /// One that is online. Default 10 s.
+pub struct HeartbeatConfig {
+    /// Interval for an online fileserver. Default 10 s.
     pub online: Duration,
-    /// One that is suspect. Default 1 s.
+    /// Interval for a suspect fileserver. Default 1 s.
     pub suspect: Duration,
-    /// One that is offline, so that its return is seen soon. Default 2 s.
+    /// Interval for an offline fileserver, short so that recovery is detected quickly. Default 2 s.
     pub offline: Duration,
-    /// Longest wait for an answer; not above `suspect`. Default 1 s.
+    /// Response timeout. Must not exceed `suspect`. Default 1 s.
     pub timeout: Duration,
-    /// After this long online, earlier time offline is forgotten. Default 1 h.
-    pub forget: Duration,
+    /// Time online after which the accumulated offline time resets. Default 1 h.
+    pub reset_after: Duration,
 }
 
-impl Default for Pace {
+impl Default for HeartbeatConfig {
     fn default() -> Self {
         Self {
             online: Duration::from_secs(10),
             suspect: Duration::from_secs(1),
             offline: Duration::from_secs(2),
             timeout: Duration::from_secs(1),
-            forget: Duration::from_hours(1),
+            reset_after: Duration::from_hours(1),
         }
     }
 }
 
-/// What one question brought.
+/// Outcome of one heartbeat.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Seen {
-    /// A status without trouble.
-    Answered,
-    /// A status that says that something is wrong.
-    Troubled,
-    /// None.
+pub enum HeartbeatOutcome {
+    /// The agent responded and reported no problem.
+    Healthy,
+    /// The agent responded and reported a problem.
+    Unhealthy,
+    /// The agent did not respond.
     Missed,
 }
 
-/// The health of one fileserver, and how long it has been offline altogether.
+/// Health and accumulated offline time of one fileserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Detector {
-    /// What was last seen.
+pub struct FailureDetector {
+    /// Current health.
     pub health: Health,
-    /// Since when.
+    /// Time of the last health change.
     pub since: Millis,
-    /// Time spent offline, over flaps.
+    /// Offline time accumulated across flaps.
     pub offline_ms: Millis,
     missed: u32,
     counted_until: Millis,
-    /// Whether it ever answered: what was never there has lost no time.
-    ever: bool,
+    /// Whether the agent has ever responded. Offline time accumulates only after that.
+    ever_responded: bool,
 }
 
-impl Detector {
-    /// Goes on from what SQL remembers. Time in which nobody looked is not counted.
+impl FailureDetector {
+    /// Resumes from the stored state. Time during which no controller was polling is not counted.
     #[must_use]
     pub fn resume(row: &Fileserver, now: Millis) -> Self {
         Self {
@@ -80,24 +80,24 @@ impl Detector {
             offline_ms: row.offline_ms,
             missed: u32::from(row.health == Health::Suspect),
             counted_until: now,
-            ever: row.seen_at.is_some(),
+            ever_responded: row.seen_at.is_some(),
         }
     }
 
-    /// Takes in one observation; whether the health changed.
-    pub fn observe(&mut self, seen: Seen, now: Millis, forget: Duration) -> bool {
-        self.count(now);
-        let next = match seen {
-            Seen::Answered => {
+    /// Records a heartbeat outcome and returns whether the health changed.
+    pub fn observe(&mut self, outcome: HeartbeatOutcome, now: Millis, reset_after: Duration) -> bool {
+        self.accumulate_offline_time(now);
+        let next = match outcome {
+            HeartbeatOutcome::Healthy => {
                 self.missed = 0;
-                self.ever = true;
+                self.ever_responded = true;
                 Health::Online
             }
-            Seen::Troubled | Seen::Missed => {
+            HeartbeatOutcome::Unhealthy | HeartbeatOutcome::Missed => {
                 self.missed = self.missed.saturating_add(1);
                 match self.health {
                     Health::Offline => Health::Offline,
-                    _ if self.missed >= MISSES => Health::Offline,
+                    _ if self.missed >= OFFLINE_AFTER_MISSES => Health::Offline,
                     _ => Health::Suspect,
                 }
             }
@@ -106,26 +106,26 @@ impl Detector {
         if changed {
             (self.health, self.since) = (next, now);
         }
-        let forget = Millis::try_from(forget.as_millis()).unwrap_or(Millis::MAX);
-        if self.health == Health::Online && now - self.since >= forget {
+        let reset_after = Millis::try_from(reset_after.as_millis()).unwrap_or(Millis::MAX);
+        if self.health == Health::Online && now - self.since >= reset_after {
             self.offline_ms = 0;
         }
         changed
     }
 
-    /// How long to wait before the next question, from the beginning of the last one.
+    /// Interval between the start of the last heartbeat and the next one.
     #[must_use]
-    pub const fn interval(&self, pace: &Pace) -> Duration {
+    pub const fn interval(&self, config: &HeartbeatConfig) -> Duration {
         match self.health {
-            Health::Online => pace.online,
-            Health::Suspect => pace.suspect,
-            Health::Offline => pace.offline,
+            Health::Online => config.online,
+            Health::Suspect => config.suspect,
+            Health::Offline => config.offline,
         }
     }
 
-    fn count(&mut self, now: Millis) {
-        if self.health == Health::Offline && self.ever {
-            self.offline_ms += (now - self.counted_until).clamp(0, LONGEST_STEP);
+    fn accumulate_offline_time(&mut self, now: Millis) {
+        if self.health == Health::Offline && self.ever_responded {
+            self.offline_ms += (now - self.counted_until).clamp(0, MAX_CLOCK_STEP);
         }
         self.counted_until = now;
     }
@@ -138,95 +138,95 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_fileserver_that_never_answered_has_lost_no_time_of_its_grace() {
+    fn grace_period_starts_after_first_response() {
         let mut row = fileserver(1);
         (row.health, row.seen_at) = (Health::Offline, None);
-        let mut detector = Detector::resume(&row, 0);
-        detector.observe(Seen::Missed, 20_000, Duration::from_hours(1));
-        detector.observe(Seen::Answered, 30_000, Duration::from_hours(1));
+        let mut detector = FailureDetector::resume(&row, 0);
+        detector.observe(HeartbeatOutcome::Missed, 20_000, Duration::from_hours(1));
+        detector.observe(HeartbeatOutcome::Healthy, 30_000, Duration::from_hours(1));
         assert_eq!((detector.health, detector.offline_ms), (Health::Online, 0));
     }
 
     const HOUR: Duration = Duration::from_hours(1);
 
-    fn online() -> Detector {
-        Detector::resume(&fileserver(1), 0)
+    fn online() -> FailureDetector {
+        FailureDetector::resume(&fileserver(1), 0)
     }
 
     #[test]
-    fn one_missed_status_makes_suspect_and_three_make_offline() {
+    fn suspect_after_one_miss_offline_after_three() {
         let mut detector = online();
-        assert!(detector.observe(Seen::Missed, 10_000, HOUR));
+        assert!(detector.observe(HeartbeatOutcome::Missed, 10_000, HOUR));
         assert_eq!(detector.health, Health::Suspect);
-        assert!(!detector.observe(Seen::Missed, 11_000, HOUR));
-        assert!(detector.observe(Seen::Missed, 12_000, HOUR));
+        assert!(!detector.observe(HeartbeatOutcome::Missed, 11_000, HOUR));
+        assert!(detector.observe(HeartbeatOutcome::Missed, 12_000, HOUR));
         assert_eq!((detector.health, detector.since), (Health::Offline, 12_000));
     }
 
     #[test]
-    fn a_death_is_noticed_within_fifteen_seconds_wherever_it_falls() {
-        let pace = Pace::default();
-        let worst = pace.online + pace.suspect * (MISSES - 1) + pace.timeout;
-        assert!(worst <= Duration::from_secs(14), "leaves a second to write it: {worst:?}");
-        assert!(pace.timeout <= pace.suspect && pace.offline + pace.timeout < Duration::from_secs(10));
+    fn failure_is_detected_within_fifteen_seconds() {
+        let config = HeartbeatConfig::default();
+        let worst = config.online + config.suspect * (OFFLINE_AFTER_MISSES - 1) + config.timeout;
+        assert!(worst <= Duration::from_secs(14), "one second must remain for the write: {worst:?}");
+        assert!(config.timeout <= config.suspect && config.offline + config.timeout < Duration::from_secs(10));
     }
 
     #[test]
-    fn one_answer_brings_it_back_and_trouble_does_not() {
+    fn only_healthy_response_restores_online() {
         let mut detector = online();
         for now in 1..=3 {
-            detector.observe(Seen::Troubled, now, HOUR);
+            detector.observe(HeartbeatOutcome::Unhealthy, now, HOUR);
         }
         assert_eq!(detector.health, Health::Offline);
-        assert!(!detector.observe(Seen::Troubled, 4, HOUR));
-        assert!(detector.observe(Seen::Answered, 5, HOUR));
+        assert!(!detector.observe(HeartbeatOutcome::Unhealthy, 4, HOUR));
+        assert!(detector.observe(HeartbeatOutcome::Healthy, 5, HOUR));
         assert_eq!((detector.health, detector.since), (Health::Online, 5));
     }
 
     #[test]
-    fn flapping_does_not_reset_the_time_offline_and_an_hour_online_does() {
+    fn offline_time_survives_flaps_and_resets_after_an_hour() {
         let mut detector = online();
         let mut now = 0;
         for _ in 0..3 {
             for _ in 0..13 {
                 now += 1_000;
-                detector.observe(Seen::Missed, now, HOUR);
+                detector.observe(HeartbeatOutcome::Missed, now, HOUR);
             }
             now += 1_000;
-            detector.observe(Seen::Answered, now, HOUR);
+            detector.observe(HeartbeatOutcome::Healthy, now, HOUR);
         }
         assert_eq!(detector.offline_ms, 3 * 11_000);
-        detector.observe(Seen::Answered, now + 3_599_999, HOUR);
+        detector.observe(HeartbeatOutcome::Healthy, now + 3_599_999, HOUR);
         assert_eq!(detector.offline_ms, 33_000);
-        detector.observe(Seen::Answered, now + 3_600_000, HOUR);
+        detector.observe(HeartbeatOutcome::Healthy, now + 3_600_000, HOUR);
         assert_eq!(detector.offline_ms, 0);
     }
 
     #[test]
-    fn a_clock_that_jumps_uses_up_no_grace() {
+    fn clock_jump_does_not_consume_grace_period() {
         let mut detector = online();
         for now in [1, 2, 3] {
-            detector.observe(Seen::Missed, now, HOUR);
+            detector.observe(HeartbeatOutcome::Missed, now, HOUR);
         }
-        detector.observe(Seen::Missed, 3_600_003, HOUR);
-        detector.observe(Seen::Missed, 3, HOUR);
-        assert_eq!(detector.offline_ms, LONGEST_STEP);
+        detector.observe(HeartbeatOutcome::Missed, 3_600_003, HOUR);
+        detector.observe(HeartbeatOutcome::Missed, 3, HOUR);
+        assert_eq!(detector.offline_ms, MAX_CLOCK_STEP);
     }
 
     #[test]
-    fn a_fresh_controller_goes_on_where_sql_stands() {
+    fn resumes_from_stored_state() {
         let mut row = fileserver(1);
         (row.health, row.offline_ms, row.health_since) = (Health::Suspect, 7, 5);
-        let mut detector = Detector::resume(&row, 1_000);
-        detector.observe(Seen::Missed, 1_001, HOUR);
+        let mut detector = FailureDetector::resume(&row, 1_000);
+        detector.observe(HeartbeatOutcome::Missed, 1_001, HOUR);
         assert_eq!((detector.health, detector.since), (Health::Suspect, 5));
-        detector.observe(Seen::Missed, 1_002, HOUR);
+        detector.observe(HeartbeatOutcome::Missed, 1_002, HOUR);
         assert_eq!((detector.health, detector.offline_ms), (Health::Offline, 7));
     }
 
     proptest! {
         #[test]
-        fn offline_only_after_three_misses_in_a_row_and_time_never_runs_back(
+        fn offline_needs_three_misses_and_time_is_monotonic(
             steps in prop::collection::vec((0..3_u8, 0..20_000_i64), 1..200)
         ) {
             let (mut detector, mut now, mut row) = (online(), 0, 0);
@@ -234,9 +234,9 @@ mod tests {
                 now += pause;
                 let before = detector.offline_ms;
                 let was = detector.health;
-                let seen = [Seen::Answered, Seen::Missed, Seen::Troubled][usize::from(kind)];
-                row = if seen == Seen::Answered { 0 } else { row + 1 };
-                detector.observe(seen, now, Duration::from_hours(9_000));
+                let outcome = [HeartbeatOutcome::Healthy, HeartbeatOutcome::Missed, HeartbeatOutcome::Unhealthy][usize::from(kind)];
+                row = if outcome == HeartbeatOutcome::Healthy { 0 } else { row + 1 };
+                detector.observe(outcome, now, Duration::from_hours(9_000));
                 prop_assert!(detector.offline_ms >= before && detector.offline_ms <= now);
                 prop_assert_eq!(detector.health == Health::Online, row == 0);
                 if detector.health == Health::Offline && was != Health::Offline {

@@ -1,60 +1,60 @@
-//! The loop beside drains: notes how far each is, and forgets what lost fileservers held.
+//! Records the progress of drains and deletes the replica rows of lost fileservers.
 //!
-//! Moving and removing is the work of goals and repairs. What is done here asks no agent: it counts
-//! rows, so that a drain that stands still is found out, and takes rows away whose disks will never
-//! return, a bounded number at a time and each only while enough good copies stand elsewhere.
+//! Goals and repairs move and remove the replicas; this loop calls no agent. It counts rows so that
+//! a stalled drain is detected. It deletes rows for disks that will never return, in bounded
+//! batches and only while enough healthy replicas exist elsewhere.
 
-use super::Shared;
-use super::right::Right;
+use super::ControllerContext;
+use super::lease::LeaderLease;
 use crate::database::{self, drains};
-use crate::model::amount::counted;
+use crate::model::humanize::format_count;
 use crate::model::id::RepositoryId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// How often it looks.
-const PERIOD: Duration = Duration::from_secs(2);
-/// A controller that dies leaves this to another after so long.
-const LEASE: Duration = Duration::from_secs(15);
+/// Polling interval.
+const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time after which another controller takes over from a dead one.
+const LEASE_TTL: Duration = Duration::from_secs(15);
 
-/// Looks until stopped.
-pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
-    let mut right = Right::new(&shared.database, "drains", &shared.holder, LEASE);
+/// Polls until stopped.
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut lease = LeaderLease::new(&shared.database, "drains", &shared.holder, LEASE_TTL);
     let mut after = RepositoryId(0);
     loop {
         tokio::select! {
             () = stop.cancelled() => break,
-            () = tokio::time::sleep(shared.chance.around(PERIOD)) => {}
+            () = tokio::time::sleep(shared.rng.jitter(POLL_INTERVAL)) => {}
         }
-        if !right.held().await {
+        if !lease.ensure_held().await {
             continue;
         }
-        let looked = tokio::select! {
+        let result = tokio::select! {
             () = stop.cancelled() => break,
-            looked = look(&shared, after) => looked,
+            result = poll(&shared, after) => result,
         };
-        match looked {
+        match result {
             Ok(next) => after = next,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "fileservers that are being emptied could not be looked at");
+                tracing::warn!(error, "failed to update drain progress");
             }
         }
     }
-    right.release().await;
+    lease.release().await;
 }
 
-/// One look; where to go on with what lost fileservers held.
-async fn look(shared: &Shared, after: RepositoryId) -> database::Result<RepositoryId> {
-    let (gone, next) = drains::forget_lost(&shared.database, after).await?;
-    if gone > 0 {
+/// Runs one poll and returns the cursor for the next batch of lost replicas.
+async fn poll(shared: &ControllerContext, after: RepositoryId) -> database::Result<RepositoryId> {
+    let (deleted, next) = drains::delete_lost_replicas(&shared.database, after).await?;
+    if deleted > 0 {
         tracing::info!(
-            target: "trued::event", kind = "replicas.forgotten", replicas = gone,
-            "forgotten: {} of lost fileservers, of which as many as are wanted stand elsewhere, or whose repository was removed",
-            counted(gone, "replica"),
+            target: "trued::event", kind = "replicas.forgotten", replicas = deleted,
+            "deleted the records of {} on lost fileservers; their repositories are fully replicated elsewhere or were removed",
+            format_count(deleted, "replica"),
         );
     }
-    drains::note(&shared.database).await?;
+    drains::record_progress(&shared.database).await?;
     Ok(next.unwrap_or(RepositoryId(0)))
 }

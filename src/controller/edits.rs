@@ -1,190 +1,192 @@
-//! Edits of goals that no evaluation has come to the end of yet: when they are looked at, and when one gives way to the
-//! version before it.
+//! Handles goal edits that have not completed an evaluation yet: when to evaluate them, and when to
+//! roll back to the previous version.
 //!
-//! Whether a query ends is found out by running it alone, and one that is late may be good on a
-//! database that is slow. So it is held against the version before it, on the same database and in the
-//! same minutes, rows thrown away: where that one is late too, or much slower than it used to
-//! be, nothing is known of the edit, which is tried again. Nothing here changes anything.
+//! A timeout alone does not prove that an edit is bad, because the database may be slow. The
+//! previous version is therefore run as a baseline on the same database, discarding its rows. If it
+//! also times out or is much slower than usual, the result is inconclusive and the edit is retried.
+//! This module writes nothing.
 
-use super::Shared;
-use super::goals::Version;
+use super::ControllerContext;
+use super::goals::GoalVersion;
 use crate::database::evaluations;
 use crate::goal::Goal;
-use crate::goal::session::Problem;
+use crate::goal::session::GoalError;
 use crate::model::Millis;
 use crate::model::goal::GoalStatus;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
-/// An edit of which nothing is known yet is tried again after this, however rare its schedule.
-const AGAIN: Millis = 300_000;
-/// The version before it may take so many times as long as it used to …
-const SLOWER: u32 = 2;
-/// … and this: below it, how busy a machine is says nothing of a query.
-const NOTHING: Duration = Duration::from_millis(200);
-/// Evaluations that say how long the version before used to take.
-const USUAL: i64 = 21;
+/// Retry interval for an edit with an inconclusive result, regardless of its schedule.
+const RETRY_INTERVAL: Millis = 300_000;
+/// Factor by which the previous version may exceed its usual duration.
+const SLOWDOWN_FACTOR: u32 = 2;
+/// Additional allowance for the previous version. Smaller differences are noise from machine load.
+const NOISE_MARGIN: Duration = Duration::from_millis(200);
+/// Number of past evaluations from which the usual duration is computed.
+const BASELINE_SAMPLES: i64 = 21;
 
-/// What was found out about an edit that was late.
+/// Measurements taken after an edit timed out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) struct Facts {
-    /// How long evaluations of versions before it took that came to an end; none: there is none.
+pub(super) struct EditTimings {
+    /// Median duration of earlier successful evaluations, if there are any.
     pub(super) usual: Option<Duration>,
-    /// How long the version before it takes now; none: it came to no end either.
-    pub(super) before: Option<Duration>,
-    /// Whether the edit, tried once more after that, was late again; none: it was not, or ended otherwise.
-    pub(super) late_again: Option<bool>,
-    /// Whether the brake `sql` holds: the database is slow for everybody.
-    pub(super) pressed: bool,
+    /// Current duration of the previous version, or `None` if it also failed to finish.
+    pub(super) previous: Option<Duration>,
+    /// Whether the edit timed out again when retried. `None` if it was not retried or failed in
+    /// another way.
+    pub(super) timed_out_again: Option<bool>,
+    /// Whether backpressure (the `sql` breaker) is active, meaning that the database is slow in
+    /// general.
+    pub(super) under_backpressure: bool,
 }
 
-/// What becomes of an edit that was late.
+/// Verdict on an edit that timed out.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Verdict {
-    /// It has no end: the version before it runs on.
-    GivesWay,
-    /// It has one, and was late by chance.
-    Ends,
-    /// The database is too slow to say.
-    Unknown,
+pub(super) enum EditVerdict {
+    /// The edit is too slow, so the previous version stays active.
+    RollBack,
+    /// The edit completes; the timeout was transient.
+    Completes,
+    /// The database is too slow to decide.
+    Inconclusive,
 }
 
-/// What these facts say.
-pub(super) fn verdict(facts: &Facts) -> Verdict {
-    match facts.late_again.filter(|_| is_quick(facts)) {
-        Some(true) => Verdict::GivesWay,
-        Some(false) => Verdict::Ends,
-        None => Verdict::Unknown,
+/// Derives the verdict from the measurements.
+pub(super) fn verdict(facts: &EditTimings) -> EditVerdict {
+    match facts.timed_out_again.filter(|_| baseline_is_normal(facts)) {
+        Some(true) => EditVerdict::RollBack,
+        Some(false) => EditVerdict::Completes,
+        None => EditVerdict::Inconclusive,
     }
 }
 
-/// Whether the database answers the version before as it used to.
-fn is_quick(facts: &Facts) -> bool {
-    let usual = |took: Duration| facts.usual.is_none_or(|usual| took <= usual * SLOWER + NOTHING);
-    !facts.pressed && facts.before.is_some_and(usual)
+/// Whether the previous version runs about as fast as usual.
+fn baseline_is_normal(facts: &EditTimings) -> bool {
+    let usual = |elapsed: Duration| facts.usual.is_none_or(|usual| elapsed <= usual * SLOWDOWN_FACTOR + NOISE_MARGIN);
+    !facts.under_backpressure && facts.previous.is_some_and(usual)
 }
 
-/// Finds out about an edit that was late; takes two timeouts at most.
-pub(super) async fn examine(shared: &Shared, edit: &Goal, before: &Goal) -> Verdict {
-    let pressed = || shared.pace() < super::pressure::FULL;
-    let Ok(usual) = usual(shared, &edit.name).await else { return Verdict::Unknown };
-    let took = ask(shared, before).await.ok();
-    let mut facts = Facts { usual, before: took, late_again: None, pressed: pressed() };
-    if is_quick(&facts) {
-        // After the other one, so that a database that stood still for a moment is not taken for the edit.
-        facts.late_again = match ask(shared, edit).await {
+/// Compares an edit that timed out with the previous version. Takes at most two goal timeouts.
+pub(super) async fn compare_with_previous(shared: &ControllerContext, edit: &Goal, previous: &Goal) -> EditVerdict {
+    let under_backpressure = || shared.rate() < super::backpressure::FULL_RATE;
+    let Ok(usual) = median_duration(shared, &edit.name).await else { return EditVerdict::Inconclusive };
+    let elapsed = time_query(shared, previous).await.ok();
+    let mut facts = EditTimings { usual, previous: elapsed, timed_out_again: None, under_backpressure: under_backpressure() };
+    if baseline_is_normal(&facts) {
+        // Retry after the baseline, so that a brief database stall is not blamed on the edit.
+        facts.timed_out_again = match time_query(shared, edit).await {
             Ok(_) => Some(false),
-            Err(problem) => problem.late.then_some(true),
+            Err(problem) => problem.timed_out.then_some(true),
         };
-        facts.pressed |= pressed();
+        facts.under_backpressure |= under_backpressure();
     }
     let verdict = verdict(&facts);
     tracing::info!(
         edit.name,
         ?facts,
         ?verdict,
-        "an edit was late and was held against the version before it"
+        "goal edit timed out; compared it with the previous version"
     );
     verdict
 }
 
-/// How long evaluations take that come to an end: the middle one of the last.
-async fn usual(shared: &Shared, goal: &str) -> crate::database::Result<Option<Duration>> {
-    let rows = evaluations::history(&shared.database, goal, i64::MAX, USUAL).await?;
-    let mut took: Vec<_> = rows.iter().filter(|row| row.error.is_none()).map(|row| row.took_ms).collect();
-    took.sort_unstable();
-    Ok(took.get(took.len() / 2).map(|ms| Duration::from_millis(u64::try_from(*ms).unwrap_or(0))))
+/// Returns the median duration of recent successful evaluations.
+async fn median_duration(shared: &ControllerContext, goal: &str) -> crate::database::Result<Option<Duration>> {
+    let rows = evaluations::history(&shared.database, goal, i64::MAX, BASELINE_SAMPLES).await?;
+    let mut elapsed: Vec<_> = rows.iter().filter(|row| row.error.is_none()).map(|row| row.duration_ms).collect();
+    elapsed.sort_unstable();
+    Ok(elapsed.get(elapsed.len() / 2).map(|ms| Duration::from_millis(u64::try_from(*ms).unwrap_or(0))))
 }
 
-/// How long a goal takes, its rows thrown away.
-async fn ask(shared: &Shared, goal: &Goal) -> Result<Duration, Problem> {
+/// Times a goal's query, discarding its rows.
+async fn time_query(shared: &ControllerContext, goal: &Goal) -> Result<Duration, GoalError> {
     let (rows, mut batches) = mpsc::channel(1);
-    let began = Instant::now();
-    let (ended, ()) = tokio::join!(Box::pin(shared.source.evaluate_all(goal, rows)), async {
+    let start = Instant::now();
+    let (result, ()) = tokio::join!(Box::pin(shared.source.evaluate_all(goal, rows)), async {
         while batches.recv().await.is_some() {}
     });
-    ended.map(|_| began.elapsed())
+    result.map(|_| start.elapsed())
 }
 
-/// The text of a goal that had its turn last, and when that was over.
+/// Digest of the goal version that ran last, and the time at which it finished.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Tried {
+pub(super) struct LastRun {
     pub(super) digest: String,
     pub(super) at: Millis,
 }
 
-/// When a goal has a turn out of its schedule because its text is another one than before: at once, and again and again
-/// as long as there is another version to fall back on and nothing is known of this one.
-pub(super) fn soon(
-    version: &Version,
-    known: Option<&GoalStatus>,
-    tried: Option<&Tried>,
+/// Returns when a changed goal should run ahead of its schedule: immediately after the change, then
+/// periodically while a fallback version exists and the edit has not completed.
+pub(super) fn early_run_at(
+    version: &GoalVersion,
+    status: Option<&GoalStatus>,
+    last_run: Option<&LastRun>,
     now: Millis,
 ) -> Option<Millis> {
-    let ended = known.and_then(|known| known.ended.as_ref());
-    if ended == Some(&version.goal.digest) {
+    let completed = status.and_then(|status| status.completed_digest.as_ref());
+    if completed == Some(&version.goal.digest) {
         return None;
     }
-    match tried {
-        None => ended.is_some().then_some(now),
-        Some(tried) if tried.digest != version.goal.digest => Some(now),
-        Some(tried) => version.before.is_some().then_some(tried.at + AGAIN),
+    match last_run {
+        None => completed.is_some().then_some(now),
+        Some(last_run) if last_run.digest != version.goal.digest => Some(now),
+        Some(last_run) => version.fallback.is_some().then_some(last_run.at + RETRY_INTERVAL),
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::Engine;
+    use crate::goal::SqlEngine;
     use std::path::Path;
     use std::sync::Arc;
 
-    const FACTS: Facts = Facts {
+    const TIMINGS: EditTimings = EditTimings {
         usual: Some(Duration::from_secs(3)),
-        before: Some(Duration::from_secs(4)),
-        late_again: Some(true),
-        pressed: false,
+        previous: Some(Duration::from_secs(4)),
+        timed_out_again: Some(true),
+        under_backpressure: false,
     };
 
     #[test]
-    fn an_edit_gives_way_only_where_the_version_before_it_is_as_quick_as_ever() {
-        assert_eq!(verdict(&FACTS), Verdict::GivesWay);
-        assert_eq!(verdict(&Facts { usual: None, ..FACTS }), Verdict::GivesWay);
-        assert_eq!(verdict(&Facts { late_again: Some(false), ..FACTS }), Verdict::Ends);
+    fn rolls_back_only_if_baseline_is_normal() {
+        assert_eq!(verdict(&TIMINGS), EditVerdict::RollBack);
+        assert_eq!(verdict(&EditTimings { usual: None, ..TIMINGS }), EditVerdict::RollBack);
+        assert_eq!(verdict(&EditTimings { timed_out_again: Some(false), ..TIMINGS }), EditVerdict::Completes);
         let slow = [
-            Facts { before: None, ..FACTS },
-            Facts { before: Some(Duration::from_secs(9)), ..FACTS },
-            Facts { pressed: true, ..FACTS },
-            Facts { usual: None, before: None, ..FACTS },
-            Facts { late_again: None, ..FACTS },
+            EditTimings { previous: None, ..TIMINGS },
+            EditTimings { previous: Some(Duration::from_secs(9)), ..TIMINGS },
+            EditTimings { under_backpressure: true, ..TIMINGS },
+            EditTimings { usual: None, previous: None, ..TIMINGS },
+            EditTimings { timed_out_again: None, ..TIMINGS },
         ];
         for facts in slow {
-            assert_eq!(verdict(&facts), Verdict::Unknown, "{facts:?}");
+            assert_eq!(verdict(&facts), EditVerdict::Inconclusive, "{facts:?}");
         }
-        let tiny = Facts { usual: Some(Duration::ZERO), before: Some(Duration::from_millis(90)), ..FACTS };
-        assert_eq!(verdict(&tiny), Verdict::GivesWay, "a busy moment");
+        let tiny = EditTimings { usual: Some(Duration::ZERO), previous: Some(Duration::from_millis(90)), ..TIMINGS };
+        assert_eq!(verdict(&tiny), EditVerdict::RollBack, "small differences are noise");
     }
 
-    fn version(text: &str, before: bool) -> Version {
+    fn version(text: &str, has_previous: bool) -> GoalVersion {
         let text = format!("-- goal: x\n-- summary: {text}.\n-- subject: key\n--\nSELECT 'a' AS key\n");
-        let goal = Arc::new(Goal::parse(Path::new("x.sql"), &text, Engine::Sqlite).unwrap());
-        Version { before: before.then(|| Arc::clone(&goal)), goal }
+        let goal = Arc::new(Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap());
+        GoalVersion { fallback: has_previous.then(|| Arc::clone(&goal)), goal }
     }
 
     #[test]
-    fn a_text_that_came_to_no_end_yet_is_tried_at_once_and_again_while_there_is_another() {
+    fn unproven_edit_runs_immediately_and_retries() {
         let (old, edit) = (version("Old", false), version("Edit", true));
-        let known =
-            |ended: &Version| GoalStatus { ended: Some(ended.goal.digest.clone()), ..GoalStatus::new("x") };
-        let tried = |version: &Version| Tried { digest: version.goal.digest.clone(), at: 1_000 };
-        assert_eq!(soon(&old, Some(&known(&old)), Some(&tried(&old)), 5_000), None, "its schedule says");
-        assert_eq!(soon(&edit, Some(&known(&old)), Some(&tried(&old)), 5_000), Some(5_000));
-        assert_eq!(soon(&edit, Some(&known(&old)), None, 5_000), Some(5_000), "edited while nothing ran");
-        assert_eq!(soon(&edit, Some(&known(&old)), Some(&tried(&edit)), 5_000), Some(1_000 + AGAIN));
-        assert_eq!(soon(&old, None, Some(&tried(&old)), 5_000), None, "a new one that errs");
-        assert_eq!(soon(&version("Mended", false), None, Some(&tried(&old)), 5_000), Some(5_000));
-        assert_eq!(soon(&old, None, None, 5_000), None, "what was never evaluated is due already");
-        assert_eq!(soon(&old, Some(&known(&old)), Some(&tried(&edit)), 5_000), None, "it runs on");
+        let status =
+            |completed: &GoalVersion| GoalStatus { completed_digest: Some(completed.goal.digest.clone()), ..GoalStatus::new("x") };
+        let last_run = |version: &GoalVersion| LastRun { digest: version.goal.digest.clone(), at: 1_000 };
+        assert_eq!(early_run_at(&old, Some(&status(&old)), Some(&last_run(&old)), 5_000), None, "follows its schedule");
+        assert_eq!(early_run_at(&edit, Some(&status(&old)), Some(&last_run(&old)), 5_000), Some(5_000));
+        assert_eq!(early_run_at(&edit, Some(&status(&old)), None, 5_000), Some(5_000), "edited while no controller ran");
+        assert_eq!(early_run_at(&edit, Some(&status(&old)), Some(&last_run(&edit)), 5_000), Some(1_000 + RETRY_INTERVAL));
+        assert_eq!(early_run_at(&old, None, Some(&last_run(&old)), 5_000), None, "a new goal that fails");
+        assert_eq!(early_run_at(&version("Mended", false), None, Some(&last_run(&old)), 5_000), Some(5_000));
+        assert_eq!(early_run_at(&old, None, None, 5_000), None, "a goal that was never evaluated is already due");
+        assert_eq!(early_run_at(&old, Some(&status(&old)), Some(&last_run(&edit)), 5_000), None, "the previous version stays active");
     }
 }

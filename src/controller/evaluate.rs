@@ -1,23 +1,23 @@
-//! The evaluate loop: each goal in a task of its own, on its own schedule.
+//! The evaluation loop: runs each goal in its own task, on its own schedule.
 //!
-//! One goal's failure or slowness touches no other. An evaluation never overlaps itself, in
-//! this process because its task does one at a time, in the fleet because of a lease; a time
-//! that comes while it still runs is skipped and counted.
+//! A failing or slow goal does not affect the others. Evaluations of one goal never overlap: its
+//! task runs them sequentially, and a lease excludes other controllers. A scheduled run that falls
+//! due during an evaluation is skipped and counted.
 
-use super::Shared;
-use super::edits::{self, Tried};
-use super::evaluation::{self, Ended, Occasion};
-use super::goals::{Board, How, Running, Seen, Version};
+use super::ControllerContext;
+use super::edits::{self, LastRun};
+use super::evaluation::{self, EvaluationResult, EvaluationRequest};
+use super::goals::{GoalRegistry, VersionOutcome, ActiveGoals, EvaluationReport, GoalVersion};
 use super::metrics::add;
-use super::pressure;
-use super::right::Right;
-use super::suspects::Suspects;
+use super::backpressure;
+use super::lease::LeaderLease;
+use super::candidate_set::CandidateRefresher;
 use crate::database;
 use crate::goal::Goal;
-use crate::goal::schedule::{Due, Timetable};
+use crate::goal::schedule::{NextRun, Timetable};
 use crate::model::Millis;
 use crate::model::goal::{GoalState, GoalStatus};
-use crate::shutdown::look_again;
+use crate::shutdown::wait_for_reload;
 use futures::FutureExt as _;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -29,301 +29,307 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// A controller that dies in an evaluation leaves its goal to others after this long.
-const LEASE: Duration = Duration::from_secs(15);
-/// So long a goal that is due waits for a lease that somebody else has: longer than the lease.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Time after which another controller takes over a goal from one that died while evaluating it.
+const LEASE_TTL: Duration = Duration::from_secs(15);
+/// Time that a due goal waits for another controller's lease. Longer than the lease TTL.
+const LEASE_WAIT_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// A turn that was not had is tried again after this, however rare the schedule.
-const AGAIN: Millis = 10_000;
+/// Retry delay for a run that could not take place, regardless of the schedule.
+const RETRY_DELAY: Millis = 10_000;
 
-/// The longest rest after an evaluation while the database is slow.
-const LONGEST_REST: Duration = Duration::from_mins(2);
+/// Maximum backpressure delay after an evaluation.
+const MAX_BACKPRESSURE_DELAY: Duration = Duration::from_mins(2);
 
-/// Ends of evaluations that wait to be heard of.
-const SEEN: usize = 64;
+/// Capacity of the channel for evaluation reports.
+const REPORT_CAPACITY: usize = 64;
 
-/// What the tasks of goals share.
+/// State shared by the goal tasks.
 struct Evaluator {
-    shared: Arc<Shared>,
-    suspects: Suspects,
-    running: watch::Receiver<Arc<Running>>,
+    shared: Arc<ControllerContext>,
+    candidates: CandidateRefresher,
+    running: watch::Receiver<Arc<ActiveGoals>>,
     permits: Arc<Semaphore>,
-    resting: TaskTracker,
-    /// Who decides which version runs hears how each evaluation ended.
-    seen: mpsc::Sender<Seen>,
+    cooldowns: TaskTracker,
+    /// Reports evaluation outcomes to the registry, which chooses the active version.
+    reports: mpsc::Sender<EvaluationReport>,
 }
 
-/// What became of a goal's turn before.
+/// Outcome of a goal's previous run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Past {
-    /// There was none since this controller began.
+enum PreviousRun {
+    /// The goal has not run since this controller started.
     None,
-    Had,
-    /// The database was away, or somebody else had the lease: the goal is as it was.
-    Lost {
-        wanted: bool,
-        again: Millis,
+    Completed,
+    /// The database was unreachable or another controller held the lease. The goal's state is
+    /// unchanged.
+    Missed {
+        triggered: bool,
+        retry_at: Millis,
     },
 }
 
-/// The task of one goal, as its supervisor holds it.
-struct Kept {
+/// The supervisor's handle to a goal's task.
+struct GoalTask {
     task: Id,
-    poke: Arc<Notify>,
+    wake: Arc<Notify>,
     stop: CancellationToken,
 }
 
-/// Looks at the files, and keeps one task for each goal, until stopped.
-pub(super) async fn run(shared: Arc<Shared>, board: Arc<Mutex<Board>>, stop: CancellationToken) {
-    let mut board = board.lock().await;
-    let (seen, mut all_seen) = mpsc::channel(SEEN);
+/// Reloads the goal files and maintains one task per goal, until stopped.
+pub(super) async fn run(shared: Arc<ControllerContext>, registry: Arc<Mutex<GoalRegistry>>, stop: CancellationToken) {
+    let mut registry = registry.lock().await;
+    let (report, mut report_rx) = mpsc::channel(REPORT_CAPACITY);
     let evaluator = Arc::new(Evaluator {
-        suspects: Suspects::new(Arc::clone(&shared)),
-        running: board.watch(),
-        permits: Arc::new(Semaphore::new(shared.settings.parallel.max(1))),
-        resting: TaskTracker::new(),
-        seen,
+        candidates: CandidateRefresher::new(Arc::clone(&shared)),
+        running: registry.watch(),
+        permits: Arc::new(Semaphore::new(shared.settings.max_concurrent_evaluations.max(1))),
+        cooldowns: TaskTracker::new(),
+        reports: report,
         shared: Arc::clone(&shared),
     });
-    let (mut tasks, mut kept) = (JoinSet::new(), HashMap::new());
-    let mut look = Instant::now();
+    let (mut tasks, mut handles) = (JoinSet::new(), HashMap::new());
+    let mut reload_at = Instant::now();
     while !stop.is_cancelled() {
-        // Not whenever an evaluation ended: that is as often as there are goals.
-        if look <= Instant::now() {
+        // Reload on a timer. The loop also wakes after every evaluation, which would be too often.
+        if reload_at <= Instant::now() {
             let loaded = tokio::select! {
                 () = stop.cancelled() => break,
-                loaded = board.reload() => loaded,
+                loaded = registry.reload() => loaded,
             };
-            let pause = if loaded { shared.settings.reload } else { Duration::from_secs(1) };
-            look = Instant::now() + shared.chance.around(pause);
+            let pause = if loaded { shared.settings.reload_interval } else { Duration::from_secs(1) };
+            reload_at = Instant::now() + shared.rng.jitter(pause);
         }
-        tend(&evaluator, &mut tasks, &mut kept, &stop);
+        sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
         tokio::select! {
             () = stop.cancelled() => break,
-            () = look_again(look.saturating_duration_since(Instant::now())) => {
-                // Woken early: repairs that a new goal may name are read first.
-                look = look.min(Instant::now() + Duration::from_secs(1));
+            () = wait_for_reload(reload_at.saturating_duration_since(Instant::now())) => {
+                // On an early wakeup, allow time to load repairs that a new goal may reference.
+                reload_at = reload_at.min(Instant::now() + Duration::from_secs(1));
             }
-            wanted = shared.nudge.wanted() => {
-                // An edit takes effect at the next evaluation, so files are looked at first.
-                board.reload().await;
-                tend(&evaluator, &mut tasks, &mut kept, &stop);
-                kept.iter().filter(|(goal, _)| wanted.includes(goal)).for_each(|(_, one)| one.poke.notify_one());
+            triggered = shared.trigger.next_evaluation_request() => {
+                // Reload first, so that an edit applies to the requested evaluation.
+                registry.reload().await;
+                sync_tasks(&evaluator, &mut tasks, &mut handles, &stop);
+                handles.iter().filter(|(goal, _)| triggered.includes(goal)).for_each(|(_, entry)| entry.wake.notify_one());
             }
-            Some(seen) = all_seen.recv() => {
-                if board.note(&seen) {
-                    board.reload().await;
-                    if let Some(one) = kept.get(&seen.goal) {
-                        one.poke.notify_one();
+            Some(report) = report_rx.recv() => {
+                if registry.record(&report) {
+                    registry.reload().await;
+                    if let Some(entry) = handles.get(&report.goal) {
+                        entry.wake.notify_one();
                     }
                 }
             }
-            Some(ended) = tasks.join_next_with_id() => {
-                let id = ended.map_or_else(|panic| panic.id(), |(id, ())| id);
-                kept.retain(|_, one: &mut Kept| one.task != id);
+            Some(joined) = tasks.join_next_with_id() => {
+                let id = joined.map_or_else(|panic| panic.id(), |(id, ())| id);
+                handles.retain(|_, entry: &mut GoalTask| entry.task != id);
             }
         }
     }
     while tasks.join_next().await.is_some() {}
 }
 
-/// Begins tasks for goals that have none, ends those of goals that are gone.
-fn tend(
+/// Spawns tasks for new goals and cancels those of removed goals.
+fn sync_tasks(
     evaluator: &Arc<Evaluator>,
     tasks: &mut JoinSet<()>,
-    kept: &mut HashMap<String, Kept>,
+    handles: &mut HashMap<String, GoalTask>,
     stop: &CancellationToken,
 ) {
     let running = Arc::clone(&evaluator.running.borrow());
-    for (goal, one) in kept.iter() {
+    for (goal, entry) in handles.iter() {
         if !running.contains_key(goal) {
-            one.stop.cancel();
+            entry.stop.cancel();
         }
     }
-    for goal in running.keys().filter(|goal| !kept.contains_key(*goal)).cloned().collect::<Vec<_>>() {
-        let (poke, stop) = (Arc::new(Notify::new()), stop.child_token());
-        let one = Arc::clone(evaluator).attend(goal.clone(), Arc::clone(&poke), stop.clone());
-        let task = tasks.spawn(one).id();
-        kept.insert(goal, Kept { task, poke, stop });
+    for goal in running.keys().filter(|goal| !handles.contains_key(*goal)).cloned().collect::<Vec<_>>() {
+        let (wake, stop) = (Arc::new(Notify::new()), stop.child_token());
+        let entry = Arc::clone(evaluator).run_goal(goal.clone(), Arc::clone(&wake), stop.clone());
+        let task = tasks.spawn(entry).id();
+        handles.insert(goal, GoalTask { task, wake, stop });
     }
 }
 
 impl Evaluator {
-    fn version(&self, name: &str) -> Option<Version> {
+    fn version(&self, name: &str) -> Option<GoalVersion> {
         self.running.borrow().get(name).cloned()
     }
 
-    /// Evaluates one goal whenever it is due, its text is another one, or somebody wants it, until it is gone.
-    async fn attend(self: Arc<Self>, name: String, poke: Arc<Notify>, stop: CancellationToken) {
-        let lease = format!("goal:{name}");
-        let mut right = Right::new(&self.shared.database, &lease, &self.shared.holder, LEASE);
+    /// Evaluates one goal whenever it is due, edited or triggered, until it is removed.
+    async fn run_goal(self: Arc<Self>, name: String, wake: Arc<Notify>, stop: CancellationToken) {
+        let lease_name = format!("goal:{name}");
+        let mut right = LeaderLease::new(&self.shared.database, &lease_name, &self.shared.holder, LEASE_TTL);
         let mut changes = self.running.clone();
-        let mut known = self.last(&name).await;
-        let (mut past, mut tried) = (Past::None, None);
+        let mut status = self.load_status(&name).await;
+        let (mut previous, mut last_run) = (PreviousRun::None, None);
         while let Some(version) = self.version(&name) {
-            let now = self.shared.ask_now().await;
+            let now = self.shared.query_now().await;
             let due = self.due(&version.goal, now);
-            let soon = edits::soon(&version, known.as_ref(), tried.as_ref(), now);
-            let at = begins(past, known.as_ref(), soon, due, now);
+            let early_at = edits::early_run_at(&version, status.as_ref(), last_run.as_ref(), now);
+            let at = next_run_at(previous, status.as_ref(), early_at, due, now);
             let wait = Duration::from_millis(u64::try_from(at - now).unwrap_or(0));
-            let wanted = tokio::select! {
+            let triggered = tokio::select! {
                 () = stop.cancelled() => break,
-                () = poke.notified() => true,
-                () = tokio::time::sleep(wait) => matches!(past, Past::Lost { wanted: true, .. }),
-                // Its schedule may be another one now.
+                () = wake.notified() => true,
+                () = tokio::time::sleep(wait) => matches!(previous, PreviousRun::Missed { triggered: true, .. }),
+                // The schedule may have changed.
                 _ = changes.changed() => continue,
             };
             let Some(version) = self.version(&name) else { break };
-            let ended = tokio::select! {
+            let completed = tokio::select! {
                 () = stop.cancelled() => break,
-                ended = self.turn(&version, due, wanted, known.as_ref(), &mut right) => ended,
+                completed = self.run_once(&version, due, triggered, status.as_ref(), &mut right) => completed,
             };
             right.release().await;
-            past = if ended { Past::Had } else { Past::Lost { wanted, again: self.shared.now() + AGAIN } };
-            if ended {
-                known = self.last(&name).await.or(known);
-                tried = Some(Tried { digest: version.goal.digest.clone(), at: self.shared.now() });
+            previous = if completed { PreviousRun::Completed } else { PreviousRun::Missed { triggered, retry_at: self.shared.now() + RETRY_DELAY } };
+            if completed {
+                status = self.load_status(&name).await.or(status);
+                last_run = Some(LastRun { digest: version.goal.digest.clone(), at: self.shared.now() });
                 self.count_skipped(&version.goal, at);
             }
         }
         right.release().await;
     }
 
-    /// One turn: the lease, then the evaluation under it. `false`: nobody is known to have had it.
-    async fn turn(
+    /// Acquires the lease and evaluates the goal. Returns `false` if no controller is known to have
+    /// completed this run.
+    async fn run_once(
         &self,
-        version: &Version,
-        due: Due,
-        wanted: bool,
-        known: Option<&GoalStatus>,
-        right: &mut Right,
+        version: &GoalVersion,
+        due: NextRun,
+        triggered: bool,
+        status: Option<&GoalStatus>,
+        lease: &mut LeaderLease,
     ) -> bool {
         let goal = &*version.goal;
-        let deadline = Instant::now() + PATIENCE;
-        while !right.held().await {
+        let deadline = Instant::now() + LEASE_WAIT_TIMEOUT;
+        while !lease.ensure_held().await {
             if Instant::now() >= deadline {
                 return false;
             }
-            tokio::time::sleep(self.shared.chance.around(Duration::from_secs(1))).await;
+            tokio::time::sleep(self.shared.rng.jitter(Duration::from_secs(1))).await;
         }
-        let last = self.last(&goal.name).await;
-        if !wanted && was_had(last.as_ref(), known, due, self.shared.now()) {
+        let last = self.load_status(&goal.name).await;
+        if !triggered && already_evaluated(last.as_ref(), status, due, self.shared.now()) {
             return true;
         }
         let Ok(permit) = Arc::clone(&self.permits).acquire_owned().await else { return false };
-        // While the database is slow that takes longer than the lease, and another controller may have had the turn.
-        if !right.held().await {
+        // Under backpressure the permit may take longer than the lease, and another controller may
+        // have run the goal.
+        if !lease.ensure_held().await {
             return false;
         }
-        let latest = self.last(&goal.name).await;
-        if was_had(latest.as_ref(), last.as_ref(), due, self.shared.now()) {
+        let latest = self.load_status(&goal.name).await;
+        if already_evaluated(latest.as_ref(), last.as_ref(), due, self.shared.now()) {
             return true;
         }
-        let period = if wanted { Duration::ZERO } else { duration(due.period) };
-        let occasion = Occasion { goal, period, before: latest.or(last) };
-        let began = Instant::now();
-        // On the heap: it is large, and moved.
-        let work = self.work(version, occasion).boxed();
-        let Some((had, how)) = right.during(work).await else {
-            tracing::warn!(goal.name, "an evaluation is given up, its lease is gone");
+        let period = if triggered { Duration::ZERO } else { duration(due.period) };
+        let request = EvaluationRequest { goal, period, before: latest.or(last) };
+        let start = Instant::now();
+        // Boxed because the future is large and is moved.
+        let work = self.evaluate(version, request).boxed();
+        let Some((completed, outcome)) = lease.run_while_held(work).await else {
+            tracing::warn!(goal.name, "lease lost; abandoning the evaluation");
             return false;
         };
-        self.rest(permit, began.elapsed());
-        if let Some(how) = how {
-            tell(&self.seen, Seen { goal: goal.name.clone(), digest: goal.digest.clone(), how });
+        self.cooldown(permit, start.elapsed());
+        if let Some(outcome) = outcome {
+            send_report(&self.reports, EvaluationReport { goal: goal.name.clone(), digest: goal.digest.clone(), outcome });
         }
-        had
+        completed
     }
 
-    /// The evaluation: whether the turn was had, and what it says of its version; none: nothing.
-    async fn work(&self, version: &Version, occasion: Occasion<'_>) -> (bool, Option<How>) {
-        let ended = evaluation::evaluate(&self.shared, &self.suspects, occasion).await;
-        let had = !matches!(ended, Ended::Away);
-        let how = match (ended, &version.before) {
-            (Ended::Whole, _) => Some(How::Whole),
-            (Ended::Late(why), Some(before)) => {
-                Some(How::Late(why, edits::examine(&self.shared, &version.goal, before).await))
+    /// Evaluates the goal. Returns whether the run took place, and its outcome for this version, if
+    /// relevant.
+    async fn evaluate(&self, version: &GoalVersion, request: EvaluationRequest<'_>) -> (bool, Option<VersionOutcome>) {
+        let result = evaluation::evaluate(&self.shared, &self.candidates, request).await;
+        let completed = !matches!(result, EvaluationResult::DatabaseDown);
+        let outcome = match (result, &version.fallback) {
+            (EvaluationResult::Completed, _) => Some(VersionOutcome::Completed),
+            (EvaluationResult::TimedOut(reason), Some(before)) => {
+                Some(VersionOutcome::TimedOut(reason, edits::compare_with_previous(&self.shared, &version.goal, before).await))
             }
             _ => None,
         };
-        (had, how)
+        (completed, outcome)
     }
 
-    /// While the database is slow, the place of an evaluation stays empty for a while after it.
-    fn rest(&self, permit: OwnedSemaphorePermit, took: Duration) {
-        let rest = pressure::rest(took, self.shared.pace(), LONGEST_REST);
-        if !rest.is_zero() {
-            self.resting.spawn(async move {
-                tokio::time::sleep(rest).await;
+    /// Applies backpressure by keeping the permit for a while after the evaluation.
+    fn cooldown(&self, permit: OwnedSemaphorePermit, elapsed: Duration) {
+        let cooldown = backpressure::delay_after(elapsed, self.shared.rate(), MAX_BACKPRESSURE_DELAY);
+        if !cooldown.is_zero() {
+            self.cooldowns.spawn(async move {
+                tokio::time::sleep(cooldown).await;
                 drop(permit);
             });
         }
     }
 
     fn timetable<'a>(&'a self, goal: &'a Goal) -> Option<Timetable<'a>> {
-        Timetable::of(goal, self.shared.settings.schedule.as_ref(), &self.shared.repairs.now().yielding())
+        Timetable::for_goal(goal, self.shared.settings.schedule.as_ref(), &self.shared.repairs.snapshot().preemptible_names())
     }
 
-    fn due(&self, goal: &Goal, now: Millis) -> Due {
-        self.timetable(goal).map_or(Due::hourly(now), |times| times.next(now))
+    fn due(&self, goal: &Goal, now: Millis) -> NextRun {
+        self.timetable(goal).map_or(NextRun::hourly(now), |times| times.next(now))
     }
 
-    fn count_skipped(&self, goal: &Goal, began: Millis) {
+    fn count_skipped(&self, goal: &Goal, start: Millis) {
         let Some(times) = self.timetable(goal) else { return };
-        let skipped = times.missed(began, self.shared.now());
+        let skipped = times.missed(start, self.shared.now());
         if skipped > 0 {
             add(&self.shared.metrics.evaluations_skipped, skipped);
-            tracing::warn!(goal.name, skipped, "a goal was due again before its turn ended");
+            tracing::warn!(goal.name, skipped, "goal was due again before its evaluation finished");
         }
     }
 
-    /// What SQL remembers of a goal; nothing also when it cannot be asked.
-    async fn last(&self, name: &str) -> Option<GoalStatus> {
+    /// Returns the goal's stored status, or `None` if there is none or the query fails.
+    async fn load_status(&self, name: &str) -> Option<GoalStatus> {
         match database::goals::states(&self.shared.database).await {
             Ok(states) => states.into_iter().find(|state| state.goal == name),
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "goal states could not be read");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to read goal states");
                 None
             }
         }
     }
 }
 
-/// Tells how an evaluation ended, and waits for nobody: who hears it reads the goals' files too, and a disk that hangs
-/// stops no evaluation. What was not heard is told by the next one.
-fn tell(to: &mpsc::Sender<Seen>, seen: Seen) {
-    if let Err(TrySendError::Full(seen)) = to.try_send(seen) {
+/// Reports an outcome without blocking. The receiver also reads goal files, and a hung disk must
+/// not stop evaluations. The next evaluation makes up for a dropped report.
+fn send_report(sender: &mpsc::Sender<EvaluationReport>, report: EvaluationReport) {
+    if let Err(TrySendError::Full(report)) = sender.try_send(report) {
         tracing::warn!(
-            goal.name = seen.goal,
-            "the goals' files do not answer: edits are not seen, and what runs goes on"
+            goal.name = report.goal,
+            "reading goal files is blocked; edits are not applied and the active versions keep running"
         );
     }
 }
 
-/// When a goal's next turn begins: at its time or with an edit, at once where a controller begins and finds it overdue,
-/// and soon where the turn before was not had.
-fn begins(past: Past, known: Option<&GoalStatus>, soon: Option<Millis>, due: Due, now: Millis) -> Millis {
-    match past {
-        Past::None if overdue(known, due, now) => now,
-        Past::Lost { again, .. } => again.min(due.at),
-        Past::None | Past::Had => soon.map_or(due.at, |soon| soon.max(now).min(due.at)),
+/// Returns the time of a goal's next run: as scheduled or after an edit, immediately if overdue at
+/// startup, or after a short delay if the previous run was missed.
+fn next_run_at(previous: PreviousRun, status: Option<&GoalStatus>, early_at: Option<Millis>, due: NextRun, now: Millis) -> Millis {
+    match previous {
+        PreviousRun::None if overdue(status, due, now) => now,
+        PreviousRun::Missed { retry_at, .. } => retry_at.min(due.at),
+        PreviousRun::None | PreviousRun::Completed => early_at.map_or(due.at, |early_at| early_at.max(now).min(due.at)),
     }
 }
 
-/// Whether another controller had the turn: it was evaluated since `known`. What cannot be read says nothing, and where
-/// nothing was known, what is read now may be old.
-fn was_had(last: Option<&GoalStatus>, known: Option<&GoalStatus>, due: Due, now: Millis) -> bool {
-    last.is_some_and(|last| match known {
-        Some(known) => last.evaluated_at != known.evaluated_at,
+/// Whether another controller has evaluated the goal since the previously read status. An
+/// unreadable status proves nothing. Without a previous status, the latest one counts only if it is
+/// not overdue.
+fn already_evaluated(last: Option<&GoalStatus>, status: Option<&GoalStatus>, due: NextRun, now: Millis) -> bool {
+    last.is_some_and(|last| match status {
+        Some(status) => last.evaluated_at != status.evaluated_at,
         None => !overdue(Some(last), due, now),
     })
 }
 
-/// Whether a goal was not evaluated for a whole period, or never, or is unknown: what made it so may be over.
-fn overdue(known: Option<&GoalStatus>, due: Due, now: Millis) -> bool {
-    let known = known.filter(|known| known.state != GoalState::Unknown);
-    known.and_then(|known| known.finished_at).is_none_or(|at| now - at > due.period)
+/// Whether the goal was never evaluated, was not evaluated for a whole period, or is unknown. The
+/// cause of an unknown state may have cleared.
+fn overdue(status: Option<&GoalStatus>, due: NextRun, now: Millis) -> bool {
+    let status = status.filter(|status| status.state != GoalState::Unknown);
+    status.and_then(|status| status.finished_at).is_none_or(|at| now - at > due.period)
 }
 
 fn duration(millis: Millis) -> Duration {
@@ -337,52 +343,52 @@ mod tests {
     const DAY: Millis = 24 * 3_600_000;
 
     #[test]
-    fn an_evaluation_waits_for_nobody_who_reads_files() {
-        let (seen, mut heard) = mpsc::channel(1);
+    fn reporting_never_blocks() {
+        let (sender, mut receiver) = mpsc::channel(1);
         for goal in ["a", "b", "c"] {
-            tell(&seen, Seen { goal: goal.to_owned(), digest: String::new(), how: How::Whole });
+            send_report(&sender, EvaluationReport { goal: goal.to_owned(), digest: String::new(), outcome: VersionOutcome::Completed });
         }
-        assert_eq!(heard.try_recv().map(|seen| seen.goal), Ok("a".to_owned()));
-        assert!(heard.try_recv().is_err());
+        assert_eq!(receiver.try_recv().map(|sender| sender.goal), Ok("a".to_owned()));
+        assert!(receiver.try_recv().is_err());
     }
 
     #[test]
-    fn a_turn_that_was_not_had_comes_again_soon_however_rare_the_schedule() {
-        let due = Due { at: 2 * DAY, period: DAY };
+    fn missed_run_is_retried_regardless_of_schedule() {
+        let due = NextRun { at: 2 * DAY, period: DAY };
         let met = GoalStatus { state: GoalState::Met, finished_at: Some(9_000), ..GoalStatus::new("daily") };
-        let lost = Past::Lost { wanted: false, again: DAY + AGAIN };
-        let at = |past, soon| begins(past, Some(&met), soon, due, DAY);
-        assert_eq!(at(lost, None), DAY + AGAIN);
-        assert_eq!(at(lost, Some(DAY)), DAY + AGAIN, "it rests, also after an edit");
-        assert_eq!((at(Past::None, None), at(Past::Had, None)), (due.at, due.at));
-        assert_eq!(at(Past::Had, Some(5)), DAY);
-        assert_eq!(begins(Past::None, None, None, due, DAY), DAY);
+        let missed = PreviousRun::Missed { triggered: false, retry_at: DAY + RETRY_DELAY };
+        let at = |previous, early_at| next_run_at(previous, Some(&met), early_at, due, DAY);
+        assert_eq!(at(missed, None), DAY + RETRY_DELAY);
+        assert_eq!(at(missed, Some(DAY)), DAY + RETRY_DELAY, "the retry delay also applies after an edit");
+        assert_eq!((at(PreviousRun::None, None), at(PreviousRun::Completed, None)), (due.at, due.at));
+        assert_eq!(at(PreviousRun::Completed, Some(5)), DAY);
+        assert_eq!(next_run_at(PreviousRun::None, None, None, due, DAY), DAY);
     }
 
     #[test]
-    fn a_turn_is_another_controllers_only_where_it_is_known_to_have_evaluated() {
-        let due = Due { at: 2 * DAY, period: DAY };
-        let seen = |at| GoalStatus {
+    fn run_is_skipped_only_if_evaluated_elsewhere() {
+        let due = NextRun { at: 2 * DAY, period: DAY };
+        let status = |at| GoalStatus {
             state: GoalState::Met,
             evaluated_at: Some(at),
             finished_at: Some(at),
             ..GoalStatus::new("daily")
         };
-        let had = |last: Option<Millis>, known: Option<Millis>| {
-            was_had(last.map(seen).as_ref(), known.map(seen).as_ref(), due, DAY + 9)
+        let completed = |last: Option<Millis>, known: Option<Millis>| {
+            already_evaluated(last.map(status).as_ref(), known.map(status).as_ref(), due, DAY + 9)
         };
-        assert!(had(Some(DAY), Some(5)) && !had(Some(5), Some(5)));
-        assert!(!had(None, Some(5)), "the database is away");
-        assert!(had(Some(DAY), None) && !had(Some(5), None), "it was away when the controller began");
+        assert!(completed(Some(DAY), Some(5)) && !completed(Some(5), Some(5)));
+        assert!(!completed(None, Some(5)), "the database is unreachable");
+        assert!(completed(Some(DAY), None) && !completed(Some(5), None), "the database was unreachable at startup");
     }
 
     #[test]
-    fn what_is_unknown_is_looked_at_again_at_once_and_what_was_judged_in_time_is_not() {
-        let seen = |state, finished_at| GoalStatus { state, finished_at, ..GoalStatus::new("probe") };
-        let due = Due { at: 2_000, period: 1_000 };
+    fn unknown_or_stale_goal_is_overdue() {
+        let status = |state, finished_at| GoalStatus { state, finished_at, ..GoalStatus::new("probe") };
+        let due = NextRun { at: 2_000, period: 1_000 };
         assert!(overdue(None, due, 1_500));
-        assert!(overdue(Some(&seen(GoalState::Unknown, Some(1_400))), due, 1_500));
-        assert!(!overdue(Some(&seen(GoalState::Met, Some(1_400))), due, 1_500));
-        assert!(overdue(Some(&seen(GoalState::Met, Some(400))), due, 1_500));
+        assert!(overdue(Some(&status(GoalState::Unknown, Some(1_400))), due, 1_500));
+        assert!(!overdue(Some(&status(GoalState::Met, Some(1_400))), due, 1_500));
+        assert!(overdue(Some(&status(GoalState::Met, Some(400))), due, 1_500));
     }
 }

@@ -1,112 +1,113 @@
-//! One evaluation of one goal: rows stream through a bounded channel into a merge, and the
-//! merge is finished only when the last row has come. What does not finish changes nothing
-//! but the goal's own state, which becomes unknown.
+//! Runs one evaluation of one goal. Rows stream through a bounded channel into a merge, which is
+//! applied only after the last row. A failed evaluation changes nothing except the goal's state,
+//! which becomes unknown.
 
-use super::flood::Flood;
+use super::flood::FloodGuard;
 use super::metrics::add;
-use super::suspects::Suspects;
-use super::{Shared, audit, millis};
-use crate::database::findings::{BrakeAt, Merge, MergeInto, Merged};
+use super::candidate_set::CandidateRefresher;
+use super::{ControllerContext, background_scan, millis};
+use crate::database::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
 use crate::database::goals::{self, record_failure};
-use crate::database::words::sentence;
-use crate::goal::session::{Evaluated, Problem};
-use crate::goal::{Goal, setting};
+use crate::database::error::format_chain;
+use crate::goal::session::{EvaluationSummary, GoalError};
+use crate::goal::{Goal, overrides};
 use crate::model::Millis;
-use crate::model::amount::counted;
+use crate::model::humanize::format_count;
 use crate::model::attempt::Step;
-use crate::model::finding::Exception;
-use crate::model::goal::{GoalState, GoalStatus, Mode};
+use crate::model::finding::Violation;
+use crate::model::goal::{GoalState, GoalStatus, GoalMode};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tracing::Instrument as _;
 
-/// Batches of rows on their way; with the session's batch size this bounds the memory.
-const BATCHES: usize = 4;
-/// A session ends by itself at the goal's timeout; this is the guard behind it.
-const GUARD: Duration = Duration::from_secs(15);
+/// Row batches in flight. Together with the session's batch size, this bounds memory use.
+const CHANNEL_CAPACITY: usize = 4;
+/// Margin added to the goal's timeout for the outer deadline. The session enforces the timeout
+/// itself.
+const TIMEOUT_MARGIN: Duration = Duration::from_secs(15);
 
-/// The code of a goal that looks at nothing any more; its error begins so.
-const DEAD: &str = "GOAL_DEAD";
+/// Error prefix for a goal whose population has become empty.
+const NO_DATA_CODE: &str = "GOAL_DEAD";
 
-/// How one ended.
-pub(super) enum Ended {
-    /// All of its rows came.
-    Whole,
-    /// It took longer than it may; in words.
-    Late(String),
-    /// It failed otherwise.
+/// Result of an evaluation.
+pub(super) enum EvaluationResult {
+    /// All rows were received.
+    Completed,
+    /// The evaluation timed out, with this message.
+    TimedOut(String),
+    /// The evaluation failed for another reason.
     Failed,
-    /// Nothing of it could be written: the database is away, and says of the goal what it said before.
-    Away,
+    /// The database was unreachable, so nothing was written and the goal's state is unchanged.
+    DatabaseDown,
 }
 
-/// Why one failed.
-struct Failure {
+/// Cause of a failed evaluation.
+struct EvaluationFailure {
     message: String,
-    late: bool,
+    timed_out: bool,
 }
 
-impl From<String> for Failure {
+impl From<String> for EvaluationFailure {
     fn from(message: String) -> Self {
-        Self { message, late: false }
+        Self { message, timed_out: false }
     }
 }
 
-impl From<Problem> for Failure {
-    fn from(problem: Problem) -> Self {
-        Self { message: problem.message, late: problem.late }
+impl From<GoalError> for EvaluationFailure {
+    fn from(problem: GoalError) -> Self {
+        Self { message: problem.message, timed_out: problem.timed_out }
     }
 }
 
-/// One evaluation that is due.
-pub(super) struct Occasion<'a> {
-    /// What is evaluated.
+/// A request to evaluate a goal.
+pub(super) struct EvaluationRequest<'a> {
+    /// The goal to evaluate.
     pub(super) goal: &'a Goal,
-    /// Time to the next one; 0: somebody asked.
+    /// Time until the next evaluation. Zero if this one was triggered.
     pub(super) period: Duration,
-    /// What SQL remembered of it.
+    /// The goal's stored status before this evaluation.
     pub(super) before: Option<GoalStatus>,
 }
 
-impl Occasion<'_> {
+impl EvaluationRequest<'_> {
     fn was(&self, state: GoalState) -> bool {
         self.before.as_ref().is_some_and(|before| before.state == state)
     }
 }
 
-/// Evaluates, merges, and says what changed.
-pub(super) async fn evaluate(shared: &Shared, suspects: &Suspects, occasion: Occasion<'_>) -> Ended {
-    let goal = occasion.goal;
+/// Evaluates the goal, merges its findings, and logs the changes.
+pub(super) async fn evaluate(shared: &ControllerContext, candidates: &CandidateRefresher, request: EvaluationRequest<'_>) -> EvaluationResult {
+    let goal = request.goal;
     let span = tracing::info_span!("goal.evaluate", goal.name);
     async {
-        let began = Instant::now();
-        let began_at = match shared.database.now().await {
+        let start = Instant::now();
+        let started_at = match shared.database.now().await {
             Ok(now) => now,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "not evaluated, the database is away");
-                return Ended::Away;
+                tracing::warn!(error, "evaluation skipped: the database is unreachable");
+                return EvaluationResult::DatabaseDown;
             }
         };
-        let mut flood = Flood::watch(shared, goal, occasion.before.as_ref());
-        let merged = attempt(shared, suspects, &occasion, &mut flood, began_at, began).await;
+        let mut flood = FloodGuard::watch(shared, goal, request.before.as_ref());
+        let merged = query_and_merge(shared, candidates, &request, &mut flood, started_at, start).await;
         flood.end().await;
         match merged {
             Ok(merged) => {
-                succeeded(shared, &occasion, merged, began.elapsed());
-                if goal.suspects && merged.opened > 0 {
-                    audit::examine(shared, goal, merged.evaluation).await;
+                report_success(shared, &request, merged, start.elapsed());
+                if goal.candidates_only && merged.opened > 0 {
+                    background_scan::check_drift(shared, goal, merged.evaluation).await;
                 }
-                Ended::Whole
+                EvaluationResult::Completed
             }
-            Err(Failure { message, late }) => {
+            Err(EvaluationFailure { message, timed_out }) => {
                 add(&shared.metrics.evaluation_failures, 1);
-                let written = failed(shared, &occasion, began_at, began.elapsed(), &message).await;
+                let written = report_failure(shared, &request, started_at, start.elapsed(), &message).await;
                 if !written {
-                    return Ended::Away;
+                    return EvaluationResult::DatabaseDown;
                 }
-                if late { Ended::Late(message) } else { Ended::Failed }
+                if timed_out { EvaluationResult::TimedOut(message) } else { EvaluationResult::Failed }
             }
         }
     }
@@ -114,132 +115,133 @@ pub(super) async fn evaluate(shared: &Shared, suspects: &Suspects, occasion: Occ
     .await
 }
 
-async fn attempt(
-    shared: &Shared,
-    suspects: &Suspects,
-    occasion: &Occasion<'_>,
-    flood: &mut Flood,
-    began_at: Millis,
-    began: Instant,
-) -> Result<Merged, Failure> {
-    let goal = occasion.goal;
-    let read = if goal.suspects { suspects.refresh(occasion.period).await? } else { began };
-    let lag_ms = millis(began.saturating_duration_since(read));
-    let (rows, batches) = mpsc::channel(BATCHES);
-    let collect = collect(shared, merge_into(shared, goal, began_at, lag_ms), batches, flood);
-    let limit = Duration::from_millis(u64::try_from(goal.timeout).unwrap_or(0)) + GUARD;
-    // On the heap: sessions with TLS make these futures large.
+async fn query_and_merge(
+    shared: &ControllerContext,
+    candidates: &CandidateRefresher,
+    request: &EvaluationRequest<'_>,
+    flood: &mut FloodGuard,
+    started_at: Millis,
+    start: Instant,
+) -> Result<MergeSummary, EvaluationFailure> {
+    let goal = request.goal;
+    let refreshed_at = if goal.candidates_only { candidates.refresh(request.period).await? } else { start };
+    let lag_ms = millis(start.saturating_duration_since(refreshed_at));
+    let (rows, batches) = mpsc::channel(CHANNEL_CAPACITY);
+    let collect = collect(shared, merge_into(shared, goal, started_at, lag_ms), batches, flood);
+    let limit = Duration::from_millis(u64::try_from(goal.timeout).unwrap_or(0)) + TIMEOUT_MARGIN;
+    // Boxed because TLS sessions make these futures large.
     let both = Box::pin(async { tokio::join!(shared.source.evaluate_all(goal, rows), collect) });
-    let (evaluated, merge) = tokio::time::timeout(limit, both).await.map_err(|_| unwritten(goal, limit))?;
-    // A merge that failed is the cause when both did: the session then lost its reader.
+    let (evaluated, merge) = tokio::time::timeout(limit, both).await.map_err(|_| write_timeout(goal, limit))?;
+    // If both failed, the merge is the cause: the session lost its receiver.
     let mut merge = merge?;
-    let Evaluated { more, population, .. } = evaluated?;
-    let known = alive(shared, goal, population).await?;
-    merge.looked_at(population);
+    let EvaluationSummary { truncated: more, population, .. } = evaluated?;
+    let previous = check_population(shared, goal, population).await?;
+    merge.set_population(population);
     if more {
-        merge.more();
+        merge.mark_truncated();
     }
-    let merged = merge.finish(millis(began.elapsed())).await.map_err(|error| sentence(&error))?;
-    if known != population {
+    let merged = merge.finish(millis(start.elapsed())).await.map_err(|error| format_chain(&error))?;
+    if previous != population {
         let recorded = goals::record_population(&shared.database, &goal.name, population).await;
-        recorded.map_err(|error| sentence(&error))?;
+        recorded.map_err(|error| format_chain(&error))?;
     }
     Ok(merged)
 }
 
-/// Why one met the guard: its query has ended by then, whatever it is, and what it found is still being written.
-fn unwritten(goal: &Goal, limit: Duration) -> Failure {
+/// Builds the error for the outer deadline. The query has ended by then, so writing its results is
+/// what took too long.
+fn write_timeout(goal: &Goal, limit: Duration) -> EvaluationFailure {
     let message = format!(
-        "{}: what it found was not written within {} s: the database is slow, or somebody holds a table",
+        "{}: results were not written within {} s: the database is slow or a table is locked",
         goal.path.display(),
         limit.as_secs()
     );
-    Failure { message, late: true }
+    EvaluationFailure { message, timed_out: true }
 }
 
-/// An evaluation that looked at nothing, where one before looked at something, has found nothing out: it is
-/// blindness, and neither opens nor closes a finding. Returns what was remembered.
-async fn alive(shared: &Shared, goal: &Goal, population: Option<i64>) -> Result<Option<i64>, String> {
+/// Rejects an evaluation whose population has dropped to zero. Such a result means missing data and
+/// must not open or close findings. Returns the stored population.
+async fn check_population(shared: &ControllerContext, goal: &Goal, population: Option<i64>) -> Result<Option<i64>, String> {
     if goal.population.is_none() {
         return Ok(None);
     }
-    let known = goals::population(&shared.database, &goal.name).await.map_err(|error| sentence(&error))?;
-    match (population, known) {
-        (None, _) => Err(format!("{DEAD}: its population is no number")),
+    let previous = goals::population(&shared.database, &goal.name).await.map_err(|error| format_chain(&error))?;
+    match (population, previous) {
+        (None, _) => Err(format!("{NO_DATA_CODE}: the population is not a number")),
         (Some(now), Some(before)) if now <= 0 && before > 0 => {
-            Err(format!("{DEAD}: it looked at nothing, and at {before} before"))
+            Err(format!("{NO_DATA_CODE}: the population dropped from {before} to zero"))
         }
-        _ => Ok(known),
+        _ => Ok(previous),
     }
 }
 
 async fn collect(
-    shared: &Shared,
-    into: MergeInto,
-    mut batches: mpsc::Receiver<Vec<Exception>>,
-    flood: &mut Flood,
-) -> Result<Merge, String> {
-    let mut merge = Merge::begin(&shared.database, into).await.map_err(|error| sentence(&error))?;
+    shared: &ControllerContext,
+    target: MergeParams,
+    mut batches: mpsc::Receiver<Vec<Violation>>,
+    flood: &mut FloodGuard,
+) -> Result<FindingMerge, String> {
+    let mut merge = FindingMerge::begin(&shared.database, target).await.map_err(|error| format_chain(&error))?;
     while let Some(rows) = batches.recv().await {
         flood.count(rows.len()).await;
-        merge.add(&rows).await.map_err(|error| sentence(&error))?;
+        merge.add(&rows).await.map_err(|error| format_chain(&error))?;
     }
     Ok(merge)
 }
 
-fn merge_into(shared: &Shared, goal: &Goal, began_at: Millis, lag_ms: Millis) -> MergeInto {
-    let repair = goal.repair.clone().filter(|_| goal.mode == Mode::Repair);
-    let repairs = shared.repairs.now();
+fn merge_into(shared: &ControllerContext, goal: &Goal, started_at: Millis, lag_ms: Millis) -> MergeParams {
+    let repair = goal.repair.clone().filter(|_| goal.mode == GoalMode::Repair);
+    let repairs = shared.repairs.snapshot();
     let file = repair.as_ref().and_then(|name| repairs.get(name));
     let (retry, removes) =
-        (file.map(|repair| repair.retry), file.is_some_and(|one| one.step == Step::Remove));
+        (file.map(|repair| repair.retry), file.is_some_and(|definition| definition.step == Step::Remove));
     let stuck_after = retry.map_or(i32::MAX, |retry| retry.stuck_after);
     let backoff_ms = retry.map_or_else(Vec::new, |retry| {
-        (1..=stuck_after.clamp(1, 64)).map(|n| shared.chance.up_to(retry.ceiling(n))).collect()
+        (1..=stuck_after.clamp(1, 64)).map(|n| shared.rng.up_to(retry.ceiling(n))).collect()
     });
-    MergeInto {
+    MergeParams {
         goal: goal.name.clone(),
-        digest: setting::evaluated(goal),
+        digest: overrides::effective_digest(goal),
         subject: goal.subject,
         repair,
-        last_copies: goal.last_copies,
-        began_at,
+        last_replicas: goal.last_replicas,
+        began_at: started_at,
         lag_ms,
         backoff_ms,
         stuck_after,
-        in_a_row: goal.in_a_row,
-        brake: goal.brake.bound().map(|bound| BrakeAt { bound, population: None }),
-        removes,
-        most: i64::try_from(goal.max_rows).unwrap_or(i64::MAX),
+        required_evaluations: goal.min_consecutive,
+        breaker: goal.circuit_breaker.limit().map(|bound| BreakerCheck { bound, population: None }),
+        removes_replicas: removes,
+        max_findings: i64::try_from(goal.max_rows).unwrap_or(i64::MAX),
     }
 }
 
-fn succeeded(shared: &Shared, occasion: &Occasion<'_>, merged: Merged, took: Duration) {
-    let name = &occasion.goal.name;
+fn report_success(shared: &ControllerContext, request: &EvaluationRequest<'_>, merged: MergeSummary, elapsed: Duration) {
+    let name = &request.goal.name;
     add(&shared.metrics.evaluations, 1);
-    shared.metrics.loops.evaluated(name, took);
+    shared.metrics.loops.evaluated(name, elapsed);
     tracing::info!(
-        evaluation.id = %merged.evaluation, merged.returned, merged.at_least, merged.opened, merged.closed,
+        evaluation.id = %merged.evaluation, merged.returned, merged.truncated, merged.opened, merged.closed,
         merged.changed,
-        duration_ms = millis(took), "evaluated"
+        duration_ms = millis(elapsed), "evaluated"
     );
-    let kept = i64::try_from(occasion.goal.max_rows).unwrap_or(i64::MAX);
-    if merged.returned > kept || merged.at_least {
-        tracing::warn!(kept, "more rows than max-rows; the others are findings when these are repaired");
+    let kept = i64::try_from(request.goal.max_rows).unwrap_or(i64::MAX);
+    if merged.returned > kept || merged.truncated {
+        tracing::warn!(kept, "more rows than max-rows; the rest become findings after these are repaired");
     }
     if merged.opened > 0 {
-        shared.nudge.dispatch();
+        shared.trigger.dispatch();
     }
     let now = if merged.returned == 0 { GoalState::Met } else { GoalState::Unmet };
-    if occasion.was(now) && merged.opened == 0 {
+    if request.was(now) && merged.opened == 0 {
         return;
     }
-    let bound = if merged.at_least { "at least " } else { "" };
+    let bound = if merged.truncated { "at least " } else { "" };
     let counts = match (merged.returned, merged.opened) {
         (0, _) => String::new(),
         (returned, opened) => {
             let new = if opened == 0 { String::new() } else { format!(", {opened} of them new") };
-            format!(": {bound}{}{new}", counted(returned, "exception"))
+            format!(": {bound}{}{new}", format_count(returned, "exception"))
         }
     };
     tracing::info!(
@@ -249,22 +251,22 @@ fn succeeded(shared: &Shared, occasion: &Occasion<'_>, merged: Merged, took: Dur
     );
 }
 
-/// Writes that the goal is unknown, and says so; whether it could be written.
-async fn failed(
-    shared: &Shared,
-    occasion: &Occasion<'_>,
-    began_at: Millis,
-    took: Duration,
+/// Records and logs that the goal is unknown. Returns whether the write succeeded.
+async fn report_failure(
+    shared: &ControllerContext,
+    request: &EvaluationRequest<'_>,
+    started_at: Millis,
+    elapsed: Duration,
     error: &str,
 ) -> bool {
-    let name = &occasion.goal.name;
-    shared.metrics.loops.evaluated(name, took);
-    tracing::warn!(error, duration_ms = millis(took), "not evaluated: the goal is unknown");
-    if let Err(error) = record_failure(&shared.database, name, began_at, millis(took), error).await {
-        tracing::warn!(error = &error as &dyn std::error::Error, "a failed evaluation could not be written");
+    let name = &request.goal.name;
+    shared.metrics.loops.evaluated(name, elapsed);
+    tracing::warn!(error, duration_ms = millis(elapsed), "evaluation failed; the goal is unknown");
+    if let Err(error) = record_failure(&shared.database, name, started_at, millis(elapsed), error).await {
+        tracing::warn!(error = &error as &dyn std::error::Error, "failed to record the evaluation failure");
         return false;
     }
-    if !occasion.was(GoalState::Unknown) {
+    if !request.was(GoalState::Unknown) {
         tracing::warn!(
             target: "trued::event",
             kind = "goal.state", goal = name, state = %GoalState::Unknown, error,
@@ -277,15 +279,15 @@ async fn failed(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::Engine;
+    use crate::goal::SqlEngine;
     use std::path::Path;
 
     #[test]
-    fn a_slow_write_is_no_fault_of_the_query() {
+    fn write_timeout_does_not_blame_query() {
         let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT 'a' AS key;\n";
-        let goal = Goal::parse(Path::new("x.sql"), text, Engine::Sqlite).unwrap();
-        let Failure { message, late } = unwritten(&goal, Duration::from_secs(45));
-        assert!(late);
-        assert!(message.starts_with("x.sql: what it found was not written within 45 s"), "{message}");
+        let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+        let EvaluationFailure { message, timed_out } = write_timeout(&goal, Duration::from_secs(45));
+        assert!(timed_out);
+        assert!(message.starts_with("x.sql: results were not written within 45 s"), "{message}");
     }
 }

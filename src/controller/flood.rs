@@ -1,63 +1,66 @@
-//! Upkeep starts nothing while a flood of findings is collected and written (decision 0036).
+//! Suspends the start of maintenance while a flood of findings is collected and written (decision
+//! 0036).
 //!
-//! A lost fileserver's backlog is one statement on one processor, and a hundred verifications a second are as much work
-//! again. The evaluation says so by a lease, since another controller may be the one that dispatches.
+//! Writing the backlog of a lost fileserver is a single statement on one CPU, and 100 verifications
+//! per second would double that load. The evaluation signals the flood with a lease, because a
+//! different controller may be dispatching.
 
-use super::right::Right;
-use super::{Shared, millis};
-use crate::database::findings::FLOOD;
+use super::lease::LeaderLease;
+use super::{ControllerContext, millis};
+use crate::database::findings::FLOOD_THRESHOLD;
 use crate::database::{Database, Result, leases};
 use crate::goal::Goal;
-use crate::model::goal::{GoalStatus, Mode};
+use crate::model::goal::{GoalStatus, GoalMode};
 use std::time::Duration;
 
-/// The lease of a flood is this and its goal's name.
-const PREFIX: &str = "flood:";
-/// It is not renewed: upkeep waits no longer for a merge that hangs, or for a controller that died.
-const LONGEST: Duration = Duration::from_mins(1);
+/// Prefix of a flood's lease name, followed by the goal name.
+const LEASE_PREFIX: &str = "flood:";
+/// The lease is never renewed, which limits how long a hung merge or dead controller blocks
+/// maintenance.
+const LEASE_TTL: Duration = Duration::from_mins(1);
 
-/// Counts the rows of one evaluation, and has the lease from the moment that they are a flood.
+/// Counts the rows of one evaluation and takes the lease once they become a flood.
 #[derive(Debug)]
-pub(super) struct Flood {
-    right: Right,
-    /// Rows that may still come until it is one; none: it is one already, or never will be.
-    left: Option<i64>,
+pub(super) struct FloodGuard {
+    lease: LeaderLease,
+    /// Rows remaining below the threshold. `None` if it was exceeded or does not apply.
+    remaining: Option<i64>,
 }
 
-impl Flood {
-    /// For an evaluation that begins; `before` is what SQL remembers of its goal.
-    pub(super) fn watch(shared: &Shared, goal: &Goal, before: Option<&GoalStatus>) -> Self {
-        let repairs = shared.repairs.now();
+impl FloodGuard {
+    /// Creates a guard for a new evaluation. `before` is the goal's stored status.
+    pub(super) fn watch(shared: &ControllerContext, goal: &Goal, before: Option<&GoalStatus>) -> Self {
+        let repairs = shared.repairs.snapshot();
         let repair = goal.repair.as_deref().and_then(|name| repairs.get(name));
-        let hurries = goal.mode == Mode::Repair && repair.is_some_and(|repair| !repair.yields());
-        let right = Right::new(&shared.database, &format!("{PREFIX}{}", goal.name), &shared.holder, LONGEST);
-        Self { right, left: usual(before).filter(|_| hurries) }
+        let urgent = goal.mode == GoalMode::Repair && repair.is_some_and(|repair| !repair.is_preemptible());
+        let lease = LeaderLease::new(&shared.database, &format!("{LEASE_PREFIX}{}", goal.name), &shared.holder, LEASE_TTL);
+        Self { lease, remaining: threshold(before).filter(|_| urgent) }
     }
 
-    /// So many more have come.
+    /// Counts additional rows.
     pub(super) async fn count(&mut self, rows: usize) {
-        let Some(left) = self.left else { return };
-        self.left = Some(left.saturating_sub_unsigned(rows as u64)).filter(|left| *left >= 0);
-        if self.left.is_none() && self.right.held().await {
-            tracing::info!("a flood of findings: upkeep starts nothing until they are written");
+        let Some(remaining) = self.remaining else { return };
+        self.remaining = Some(remaining.saturating_sub_unsigned(rows as u64)).filter(|remaining| *remaining >= 0);
+        if self.remaining.is_none() && self.lease.ensure_held().await {
+            tracing::info!("flood of findings; no maintenance starts until they are written");
         }
     }
 
-    /// The evaluation is over, however it ended.
+    /// Releases the lease after the evaluation, whatever its result.
     pub(super) async fn end(mut self) {
-        self.right.release().await;
+        self.lease.release().await;
     }
 }
 
-/// Whether some controller is taking in a flood.
-pub(super) async fn any(db: &Database) -> Result<bool> {
-    leases::any(db, PREFIX, millis(LONGEST)).await
+/// Whether any controller is writing a flood.
+pub(super) async fn in_progress(db: &Database) -> Result<bool> {
+    leases::any_held(db, LEASE_PREFIX, millis(LEASE_TTL)).await
 }
 
-/// The most rows that are no flood. A backlog that stays is none, nor is a goal that fails again: either would keep upkeep
-/// away for good.
-fn usual(before: Option<&GoalStatus>) -> Option<i64> {
-    before.map_or(Some(FLOOD), |before| (before.failures == 0).then(|| before.findings.saturating_add(FLOOD)))
+/// Returns the row count above which an evaluation is a flood. A persistent backlog or a repeatedly
+/// failing goal does not qualify, because either would block maintenance indefinitely.
+fn threshold(before: Option<&GoalStatus>) -> Option<i64> {
+    before.map_or(Some(FLOOD_THRESHOLD), |before| (before.failures == 0).then(|| before.findings.saturating_add(FLOOD_THRESHOLD)))
 }
 
 #[cfg(test)]
@@ -65,11 +68,11 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_flood_is_many_more_rows_than_before_of_a_goal_that_did_not_fail() {
+    fn threshold_is_relative_to_last_successful_evaluation() {
         let after =
-            |findings, failures| usual(Some(&GoalStatus { findings, failures, ..GoalStatus::new("g") }));
-        assert_eq!((usual(None), after(0, 0)), (Some(FLOOD), Some(FLOOD)));
-        assert_eq!(after(380_000, 0), Some(380_000 + FLOOD));
+            |findings, failures| threshold(Some(&GoalStatus { findings, failures, ..GoalStatus::new("g") }));
+        assert_eq!((threshold(None), after(0, 0)), (Some(FLOOD_THRESHOLD), Some(FLOOD_THRESHOLD)));
+        assert_eq!(after(380_000, 0), Some(380_000 + FLOOD_THRESHOLD));
         assert_eq!(after(0, 1), None);
     }
 }

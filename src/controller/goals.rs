@@ -1,97 +1,98 @@
-//! The goals that run now: looked at again and again in their directory, declared in SQL.
+//! Registry of active goals: reloads them from the goal directory and declares them in the
+//! database.
 
-use super::Shared;
-use super::edits::Verdict;
-use super::known::{declare, follow};
-use crate::database::goals::Declared;
-use crate::database::settings;
+use super::ControllerContext;
+use super::edits::EditVerdict;
+use super::goal_sync::{declare, restore_state};
+use crate::database::goals::GoalRegistration;
+use crate::database::goal_overrides;
 use crate::goal::Goal;
-use crate::goal::library::{Entry, Library};
-use crate::goal::setting::{self, Setting};
+use crate::goal::library::{GoalEntry, GoalLibrary};
+use crate::goal::overrides::{self, GoalOverride};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;
 
-/// The goals that run, by name.
-pub(super) type Running = BTreeMap<String, Version>;
+/// Active goals by name.
+pub(super) type ActiveGoals = BTreeMap<String, GoalVersion>;
 
-/// The version of a goal that runs, with what is set over it.
+/// The active version of a goal, with overrides applied.
 #[derive(Debug, Clone, PartialEq)]
-pub(super) struct Version {
-    /// It.
+pub(super) struct GoalVersion {
+    /// The goal definition.
     pub(super) goal: Arc<Goal>,
-    /// The version to fall back on, as long as this one has not shown that it comes to an end.
-    pub(super) before: Option<Arc<Goal>>,
+    /// Fallback version, kept until this one has completed an evaluation.
+    pub(super) fallback: Option<Arc<Goal>>,
 }
 
-/// How a version of a goal was evaluated.
+/// Report on the evaluation of one goal version.
 #[derive(Debug)]
-pub(super) struct Seen {
-    /// Its name.
+pub(super) struct EvaluationReport {
+    /// Goal name.
     pub(super) goal: String,
-    /// The version's text.
+    /// Digest of the version's text.
     pub(super) digest: String,
-    /// How.
-    pub(super) how: How,
+    /// Outcome of the evaluation.
+    pub(super) outcome: VersionOutcome,
 }
 
-/// How an evaluation of a version ended.
+/// Outcome of evaluating a goal version.
 #[derive(Debug)]
-pub(super) enum How {
-    /// All of its rows came.
-    Whole,
-    /// It took too long, in words, and what that says of an edit.
-    Late(String, Verdict),
+pub(super) enum VersionOutcome {
+    /// All rows were received.
+    Completed,
+    /// The evaluation timed out. Contains the message and the verdict on the edit.
+    TimedOut(String, EditVerdict),
 }
 
-/// Loads goals and tells who evaluates them.
-pub(super) struct Board {
-    shared: Arc<Shared>,
-    library: Library,
-    running: watch::Sender<Arc<Running>>,
-    declared: Option<Vec<Declared>>,
-    /// Settings that do not fit their goals.
-    wrong: Vec<String>,
+/// Loads goals and publishes them to the evaluation tasks.
+pub(super) struct GoalRegistry {
+    shared: Arc<ControllerContext>,
+    library: GoalLibrary,
+    running: watch::Sender<Arc<ActiveGoals>>,
+    declared: Option<Vec<GoalRegistration>>,
+    /// Errors of invalid overrides that have already been logged.
+    override_errors: Vec<String>,
 }
 
-impl Board {
-    pub(super) fn new(shared: Arc<Shared>, library: Library) -> Self {
+impl GoalRegistry {
+    pub(super) fn new(shared: Arc<ControllerContext>, library: GoalLibrary) -> Self {
         Self {
             shared,
             library,
             running: watch::Sender::new(Arc::default()),
             declared: None,
-            wrong: Vec::new(),
+            override_errors: Vec::new(),
         }
     }
 
-    /// Hears of every change.
-    pub(super) fn watch(&self) -> watch::Receiver<Arc<Running>> {
+    /// Subscribes to changes of the active goals.
+    pub(super) fn watch(&self) -> watch::Receiver<Arc<ActiveGoals>> {
         self.running.subscribe()
     }
 
-    /// Takes note of how a version of a goal was evaluated. `true`: it is to be evaluated again, the one before it or
-    /// the same, which was late by chance.
-    pub(super) fn note(&mut self, seen: &Seen) -> bool {
-        match &seen.how {
-            How::Late(_, Verdict::Unknown) => false,
-            How::Late(why, Verdict::GivesWay) => self.library.give_way(&seen.goal, &seen.digest, why),
-            How::Whole | How::Late(_, Verdict::Ends) => {
-                self.library.ended(&seen.goal, &seen.digest);
-                matches!(seen.how, How::Late(..))
+    /// Records an evaluation report. Returns `true` if the goal should run again, after a rollback
+    /// or a transient timeout.
+    pub(super) fn record(&mut self, report: &EvaluationReport) -> bool {
+        match &report.outcome {
+            VersionOutcome::TimedOut(_, EditVerdict::Inconclusive) => false,
+            VersionOutcome::TimedOut(reason, EditVerdict::RollBack) => self.library.roll_back(&report.goal, &report.digest, reason),
+            VersionOutcome::Completed | VersionOutcome::TimedOut(_, EditVerdict::Completes) => {
+                self.library.mark_completed(&report.goal, &report.digest);
+                matches!(report.outcome, VersionOutcome::TimedOut(..))
             }
         }
     }
 
-    /// Looks at the files again; `false` when that, or telling SQL, failed.
+    /// Reloads the goal files. Returns `false` if reading them or updating the database failed.
     pub(super) async fn reload(&mut self) -> bool {
-        self.library.know(self.shared.repairs.now().subjects());
+        self.library.set_repairs(self.shared.repairs.snapshot().subjects());
         if let Err(problem) = self.library.reload().await {
-            tracing::error!(error = problem.message, "goal files could not be read; what runs goes on");
+            tracing::error!(error = problem.message, "failed to read goal files; the active versions keep running");
             return false;
         }
-        if let Err(error) = follow(&self.shared.database, &mut self.library).await {
-            tracing::warn!(error = &error as &dyn std::error::Error, "goal states could not be read");
+        if let Err(error) = restore_state(&self.shared.database, &mut self.library).await {
+            tracing::warn!(error = &error as &dyn std::error::Error, "failed to read goal states");
             return false;
         }
         let Some(running) = self.running().await else { return false };
@@ -103,88 +104,87 @@ impl Board {
         if self.declared.as_ref() == Some(&declared) {
             return true;
         }
-        let went = match declare(&self.shared.database, self.declared.as_deref(), &declared).await {
-            Ok(went) => went,
+        let removed = match declare(&self.shared.database, self.declared.as_deref(), &declared).await {
+            Ok(removed) => removed,
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "goals could not be declared");
+                tracing::warn!(error = &error as &dyn std::error::Error, "failed to declare goals");
                 return false;
             }
         };
-        for goal in &went {
+        for goal in &removed {
             tracing::info!(
                 target: "trued::event", kind = "goal.gone", goal,
-                "goal {goal} went with its file: its findings are closed, and what was set over it, paused or muted \
-                 is taken back",
+                "the file of goal {goal} was removed: its findings are closed, and its overrides, pauses and mutes are cleared",
             );
         }
-        self.announce(&declared);
+        self.log_file_errors(&declared);
         self.declared = Some(declared);
         true
     }
 
-    /// The goals that run, with what is set over them; `None` when SQL could not be asked.
-    async fn running(&mut self) -> Option<Running> {
-        let set = match settings::all(&self.shared.database).await {
+    /// Returns the active goals with overrides applied, or `None` if the overrides cannot be read.
+    async fn running(&mut self) -> Option<ActiveGoals> {
+        let set = match goal_overrides::all(&self.shared.database).await {
             Ok(set) => set,
             Err(error) => {
                 tracing::warn!(
                     error = &error as &dyn std::error::Error,
-                    "what is set over goals could not be read"
+                    "failed to read goal overrides"
                 );
                 return None;
             }
         };
-        let mut all = self.shared.settings.configured.clone();
-        let setting = |one: settings::GoalSetting| Setting {
-            origin: format!("set by {}: {}", one.who, one.reason),
-            goal: one.goal,
-            name: one.name,
-            value: one.value,
+        let mut all = self.shared.settings.overrides.clone();
+        let setting = |entry: goal_overrides::GoalOverride| GoalOverride {
+            origin: format!("set by {}: {}", entry.actor, entry.reason),
+            goal: entry.goal,
+            name: entry.name,
+            value: entry.value,
         };
-        all.extend(set.into_iter().map(setting).map(Setting::kept));
-        let (mut running, mut wrong) = (Running::new(), Vec::new());
+        all.extend(set.into_iter().map(setting).map(GoalOverride::normalize_stored));
+        let (mut running, mut override_errors) = (ActiveGoals::new(), Vec::new());
         for goal in self.library.running() {
             let set = |goal: &Arc<Goal>| {
-                let (set, errors) = setting::over(goal, &all);
+                let (set, errors) = overrides::apply_overrides(goal, &all);
                 (if set == **goal { Arc::clone(goal) } else { Arc::new(set) }, errors)
             };
-            let before = self.library.before(&goal.name).map(|before| set(before).0);
+            let fallback = self.library.previous(&goal.name).map(|fallback| set(fallback).0);
             let (set, errors) = set(goal);
-            wrong.extend(errors.into_iter().map(|error| format!("{}: {error}", goal.name)));
-            running.insert(goal.name.clone(), Version { goal: set, before });
+            override_errors.extend(errors.into_iter().map(|error| format!("{}: {error}", goal.name)));
+            running.insert(goal.name.clone(), GoalVersion { goal: set, fallback });
         }
-        if self.wrong != wrong {
-            for error in &wrong {
-                tracing::warn!(error, "a setting over a goal does not fit, and does nothing");
+        if self.override_errors != override_errors {
+            for error in &override_errors {
+                tracing::warn!(error, "ignoring invalid goal override");
             }
-            self.wrong = wrong;
+            self.override_errors = override_errors;
         }
         Some(running)
     }
 
-    /// Says each new error once.
-    fn announce(&self, declared: &[Declared]) {
-        let old = |goal: &str| self.declared.iter().flatten().find(|one| one.goal == goal);
-        for one in declared {
-            let Some(error) = &one.file_error else { continue };
-            if old(&one.goal).and_then(|old| old.file_error.as_ref()) != Some(error) {
-                let what =
-                    if one.digest.is_some() { "the last good version runs on" } else { "it does not run" };
+    /// Logs each new file error once.
+    fn log_file_errors(&self, declared: &[GoalRegistration]) {
+        let old = |goal: &str| self.declared.iter().flatten().find(|entry| entry.goal == goal);
+        for entry in declared {
+            let Some(error) = &entry.file_error else { continue };
+            if old(&entry.goal).and_then(|old| old.file_error.as_ref()) != Some(error) {
+                let consequence =
+                    if entry.digest.is_some() { "using the last valid version" } else { "the goal is not running" };
                 tracing::error!(
-                    target: "trued::event", kind = "goal.file", goal = one.goal, error,
-                    "goal {}: {error}; {what}", one.goal,
+                    target: "trued::event", kind = "goal.file", goal = entry.goal, error,
+                    "goal {}: {error}; {consequence}", entry.goal,
                 );
             }
         }
     }
 }
 
-fn declared(entry: &Entry) -> Declared {
-    Declared {
+fn declared(entry: &GoalEntry) -> GoalRegistration {
+    GoalRegistration {
         goal: entry.name.clone(),
         digest: entry.running.as_ref().map(|goal| goal.digest.clone()),
-        text: entry.running.as_ref().map(|goal| Arc::clone(&goal.text)),
+        definition: entry.running.as_ref().map(|goal| Arc::clone(&goal.text)),
         file_error: entry.error.clone(),
-        gave_way: entry.gave_way.clone(),
+        rolled_back_digest: entry.rolled_back.clone(),
     }
 }

@@ -1,15 +1,15 @@
-//! Comparing what an agent sees on its disk with what SQL believes is there.
+//! Compares an agent's disk inventory with the replicas recorded in the database.
 //!
-//! After each start of an agent all of it, by merging two lists in the order of repository
-//! ids, a bounded page at a time; from then on only what changed since a generation. Only
-//! differences are written. A copy that was put back from a snapshot looks as its agent left it, for that forgot as much:
-//! its version tells. What is in the making there (a copy, a repair, an import) is
-//! passed over, and the generation stays below it, so that it is looked at again.
+//! After an agent starts, a full comparison merges both lists by repository ID, one page at a time.
+//! Later comparisons cover only changes since a generation. Only differences are written. A replica
+//! restored from a snapshot appears unchanged, because the agent's state was restored too; its
+//! version reveals the rollback. Replicas that are being created, repaired or imported are skipped,
+//! and the stored generation stays below theirs so that they are compared again.
 
 use crate::database::{Database, DatabaseError, attempts, inventory, repositories};
-use crate::fleet::{Agents, CallError};
+use crate::fleet::{AgentClient, CallError};
 use crate::model::fleet::ReplicaState;
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::InventoryEntry;
 use std::collections::BTreeSet;
@@ -17,101 +17,101 @@ use std::collections::BTreeSet;
 pub(super) mod quarantine;
 mod window;
 
-use window::Window;
+use window::InventoryWindow;
 
-/// Rows of one page, from the agent and from SQL.
-const PAGE: i64 = 1_000;
-const LAST: RepositoryId = RepositoryId(i64::MAX);
+/// Page size for both the agent and the database.
+const PAGE_SIZE: i64 = 1_000;
+const MAX_ID: RepositoryId = RepositoryId(i64::MAX);
 
-/// Why a comparison did not end.
+/// Error that aborted a comparison.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum CompareError {
-    /// The agent did not answer.
+    /// The agent RPC failed.
     #[error(transparent)]
     Call(#[from] CallError),
-    /// SQL did not answer.
+    /// A database query failed.
     #[error(transparent)]
     Database(#[from] DatabaseError),
-    /// It is another start's inventory by now.
-    #[error("the agent was started again meanwhile")]
+    /// The inventory belongs to a different start of the agent.
+    #[error("the agent restarted during the comparison")]
     Restarted,
-    /// A page that ends nowhere.
-    #[error("the agent sent a page that does not go on")]
-    Stuck,
+    /// A page did not advance the cursor.
+    #[error("the agent returned a page that does not advance the cursor")]
+    NoProgress,
 }
 
-/// What a comparison came to.
+/// Summary of an inventory comparison.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct Compared {
-    /// The start it belongs to.
+pub(super) struct InventorySummary {
+    /// Start ID of the agent.
     pub(super) start_id: String,
-    /// Everything up to here was compared.
+    /// Generation up to which everything was compared.
     pub(super) generation: i64,
-    /// Whether it was all of it.
-    pub(super) whole: bool,
-    /// Believed, not there.
+    /// Whether this was a full comparison.
+    pub(super) is_full: bool,
+    /// Replicas in the database but not on disk.
     pub(super) missing: usize,
-    /// Changed without the agent's doing.
+    /// Replicas modified outside the agent.
     pub(super) changed: usize,
-    /// There, not believed.
+    /// Replicas on disk but not in the database.
     pub(super) untracked: usize,
-    /// With versions that the database does not know.
+    /// Replicas with a newer version than the database has.
     pub(super) ahead: usize,
-    /// Rows that were written.
+    /// Rows written.
     pub(super) rows: u64,
 }
 
-/// Compares one fileserver: what changed `since` a generation, or everything.
+/// Compares a fileserver's changes `since` a generation, or its full inventory.
 ///
 /// # Errors
-/// When either side did not answer to the end; what was written until then is true all the same.
+/// Fails if the agent or the database fails midway. Differences already written remain valid.
 pub(super) async fn compare(
     db: &Database,
-    agents: &Agents,
+    agents: &AgentClient,
     id: FileserverId,
-    to: &End,
+    endpoint: &Endpoint,
     start_id: &str,
     since: Option<i64>,
-) -> Result<Compared, CompareError> {
+) -> Result<InventorySummary, CompareError> {
     let busy = busy(db, id).await?;
-    let mut walk = Walk { db, id, busy, whole: since.is_none(), held: i64::MAX, sum: empty(start_id, since) };
+    let mut walk = InventoryWalk { db, id, busy, is_full: since.is_none(), lowest_skipped: i64::MAX, summary: empty_summary(start_id, since) };
     let (mut after, mut generation) = (RepositoryId(0), None);
     loop {
-        let page = agents.inventory(to, since.unwrap_or(-1), after, PAGE).await?;
+        let page = agents.inventory(endpoint, since.unwrap_or(-1), after, PAGE_SIZE).await?;
         if page.start_id != start_id {
             return Err(CompareError::Restarted);
         }
-        // The first page's: what changes while we read is read again next time.
+        // Keep the first page's generation, so that concurrent changes are read again next time.
         generation.get_or_insert(page.generation);
         let last = page.entries.last().map(|entry| entry.repository);
         let through =
-            if page.more { last.filter(|last| *last > after).ok_or(CompareError::Stuck)? } else { LAST };
-        if walk.whole {
-            walk.whole_page(after, through, &page.entries).await?;
+            if page.more { last.filter(|last| *last > after).ok_or(CompareError::NoProgress)? } else { MAX_ID };
+        if walk.is_full {
+            walk.compare_range(after, through, &page.entries).await?;
         } else {
-            walk.changes(&page.entries).await?;
+            walk.compare_changes(&page.entries).await?;
         }
         after = through;
         if !page.more {
             break;
         }
     }
-    walk.sum.generation = generation.unwrap_or(0).min(walk.held.saturating_sub(1));
-    inventory_compared(db, id, &walk.sum).await?;
-    Ok(walk.sum)
+    walk.summary.generation = generation.unwrap_or(0).min(walk.lowest_skipped.saturating_sub(1));
+    inventory_compared(db, id, &walk.summary).await?;
+    Ok(walk.summary)
 }
 
-async fn inventory_compared(db: &Database, id: FileserverId, sum: &Compared) -> Result<(), CompareError> {
-    use crate::database::fileservers::inventory_compared;
-    Ok(inventory_compared(db, id, &sum.start_id, sum.generation).await?)
+async fn inventory_compared(db: &Database, id: FileserverId, summary: &InventorySummary) -> Result<(), CompareError> {
+    use crate::database::fileservers::record_inventory_comparison;
+    Ok(record_inventory_comparison(db, id, &summary.start_id, summary.generation).await?)
 }
 
-fn empty(start_id: &str, since: Option<i64>) -> Compared {
+fn empty_summary(start_id: &str, since: Option<i64>) -> InventorySummary {
     let start_id = start_id.to_owned();
-    Compared {
+    InventorySummary {
         start_id,
         generation: 0,
-        whole: since.is_none(),
+        is_full: since.is_none(),
         missing: 0,
         changed: 0,
         untracked: 0,
@@ -120,38 +120,38 @@ fn empty(start_id: &str, since: Option<i64>) -> Compared {
     }
 }
 
-/// Repositories that a live attempt is changing there.
+/// Repositories that a live attempt is modifying on this fileserver.
 async fn busy(db: &Database, id: FileserverId) -> Result<BTreeSet<RepositoryId>, CompareError> {
-    Ok(attempts::changing(db, id).await?.into_iter().collect())
+    Ok(attempts::repositories_under_repair(db, id).await?.into_iter().collect())
 }
 
-struct Walk<'a> {
+struct InventoryWalk<'a> {
     db: &'a Database,
     id: FileserverId,
     busy: BTreeSet<RepositoryId>,
-    whole: bool,
-    /// The lowest generation that was passed over.
-    held: i64,
-    sum: Compared,
+    is_full: bool,
+    /// Lowest generation that was skipped.
+    lowest_skipped: i64,
+    summary: InventorySummary,
 }
 
-impl Walk<'_> {
-    /// Everything in (`after`, `through`]: one page of the agent's against as many of SQL's as
-    /// it takes, so that an almost empty disk needs no more memory than a full one.
-    async fn whole_page(
+impl InventoryWalk<'_> {
+    /// Compares the range (`after`, `through`]: one agent page against as many database pages as
+    /// needed, so that a nearly empty disk needs no more memory than a full one.
+    async fn compare_range(
         &mut self,
         mut after: RepositoryId,
         through: RepositoryId,
         entries: &[InventoryEntry],
     ) -> Result<(), CompareError> {
         while after < through {
-            let mut expected = inventory::expected(self.db, self.id, after, PAGE).await?;
-            let full = i64::try_from(expected.len()).unwrap_or(0) >= PAGE;
+            let mut expected = inventory::expected(self.db, self.id, after, PAGE_SIZE).await?;
+            let full = i64::try_from(expected.len()).unwrap_or(0) >= PAGE_SIZE;
             let end = expected.last().copied().filter(|_| full).map_or(through, |last| last.min(through));
             expected.retain(|id| *id <= end);
             let inside: Vec<_> = entries
                 .iter()
-                .filter(|one| one.repository > after && one.repository <= end)
+                .filter(|entry| entry.repository > after && entry.repository <= end)
                 .cloned()
                 .collect();
             self.window(&inside, expected.into_iter().collect()).await?;
@@ -160,8 +160,8 @@ impl Walk<'_> {
         Ok(())
     }
 
-    /// Only what changed: of what is not on the page nothing is said.
-    async fn changes(&mut self, entries: &[InventoryEntry]) -> Result<(), CompareError> {
+    /// Compares changed entries only. Replicas absent from the page are ignored.
+    async fn compare_changes(&mut self, entries: &[InventoryEntry]) -> Result<(), CompareError> {
         if entries.is_empty() {
             return Ok(());
         }
@@ -181,36 +181,36 @@ impl Walk<'_> {
         entries: &[InventoryEntry],
         expected: BTreeSet<RepositoryId>,
     ) -> Result<(), CompareError> {
-        let strange: Vec<_> = entries
+        let unexpected: Vec<_> = entries
             .iter()
             .filter(|entry| entry.present && !expected.contains(&entry.repository))
             .map(|entry| entry.repository)
             .collect();
-        let known = if strange.is_empty() {
+        let known = if unexpected.is_empty() {
             BTreeSet::new()
         } else {
-            inventory::known(self.db, self.id, &strange).await?.into_iter().collect()
+            inventory::known(self.db, self.id, &unexpected).await?.into_iter().collect()
         };
         let window =
-            Window { entries, expected: &expected, known: &known, busy: &self.busy, whole: self.whole };
-        let (mut differences, held) = window.differences();
-        let journalled = window.journalled();
+            InventoryWindow { entries, expected: &expected, known: &known, busy: &self.busy, is_full: self.is_full };
+        let (mut differences, lowest_skipped) = window.differences();
+        let journalled = window.journalled_versions();
         if !journalled.is_empty() {
-            // Asked after the agent was: see there.
-            differences.ahead = inventory::ahead(self.db, &journalled).await?;
-            if self.whole {
-                let back = inventory::put_back(self.db, self.id, &journalled).await?;
-                let back = entries.iter().filter(|entry| !entry.changed && back.contains(&entry.repository));
-                differences.changed.extend(back.map(|entry| (entry.repository, entry.generation)));
+            // The database must be queried after the agent; see the called function.
+            differences.ahead = inventory::ahead_of_database(self.db, &journalled).await?;
+            if self.is_full {
+                let rolled_back = inventory::rolled_back(self.db, self.id, &journalled).await?;
+                let rolled_back = entries.iter().filter(|entry| !entry.changed && rolled_back.contains(&entry.repository));
+                differences.changed.extend(rolled_back.map(|entry| (entry.repository, entry.generation)));
             }
         }
-        self.held = self.held.min(held.unwrap_or(i64::MAX));
-        self.sum.ahead += differences.ahead.len();
-        self.sum.missing += differences.missing.len();
-        self.sum.changed += differences.changed.len();
-        self.sum.untracked += differences.untracked.len();
-        if differences != inventory::Differences::default() {
-            self.sum.rows += inventory::record(self.db, self.id, &differences).await?;
+        self.lowest_skipped = self.lowest_skipped.min(lowest_skipped.unwrap_or(i64::MAX));
+        self.summary.ahead += differences.ahead.len();
+        self.summary.missing += differences.missing.len();
+        self.summary.changed += differences.changed.len();
+        self.summary.untracked += differences.untracked.len();
+        if differences != inventory::InventoryDiff::default() {
+            self.summary.rows += inventory::record(self.db, self.id, &differences).await?;
         }
         Ok(())
     }

@@ -1,44 +1,44 @@
-//! What the loops count, for whoever publishes it. Only ever rising, but for the gauges.
+//! Controller metrics. All values except the gauges increase monotonically.
 
 use crate::telemetry::metrics::loops::LoopMetrics;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-/// Counters of one process's controller.
+/// Counters and gauges of this process's controller.
 #[derive(Debug, Default)]
-pub struct Metrics {
-    /// Evaluations that finished.
+pub struct ControllerMetrics {
+    /// Completed evaluations.
     pub evaluations: AtomicU64,
-    /// Evaluations that did not.
+    /// Failed evaluations.
     pub evaluation_failures: AtomicU64,
-    /// Times at which a goal was due while its evaluation before still ran.
+    /// Scheduled evaluations skipped because the previous one was still running.
     pub evaluations_skipped: AtomicU64,
     /// Dispatch rounds.
     pub rounds: AtomicU64,
-    /// Length of the last round, in milliseconds.
+    /// Duration of the last round, in milliseconds.
     pub round_ms: AtomicU64,
     /// Attempts admitted.
     pub admitted: AtomicU64,
-    /// Attempts taken from workers whose lease ran out.
+    /// Attempts reclaimed from workers whose lease expired.
     pub lost: AtomicU64,
-    /// Attempts cancelled because nobody needs them, or their destination is away.
+    /// Attempts cancelled because they are obsolete or their destination is unreachable.
     pub cancelled: AtomicU64,
-    /// Whether a brake holds everything now: 1 or 0.
-    pub braked: AtomicU64,
-    /// Brakes that hold now.
-    pub brakes: AtomicU64,
-    /// Findings that dispatch rounds gave to brakes.
+    /// 1 if a circuit breaker currently blocks all repairs, otherwise 0.
+    pub all_repairs_blocked: AtomicU64,
+    /// Circuit breakers currently tripped.
+    pub tripped_breakers: AtomicU64,
+    /// Findings held by circuit breakers in dispatch rounds.
     pub held: AtomicU64,
-    /// Statuses asked for.
-    pub statuses: AtomicU64,
-    /// Statuses that did not come, or said that something is wrong.
-    pub statuses_missed: AtomicU64,
-    /// Exceptions that only the audit found, and counts that it mended.
+    /// Heartbeats sent.
+    pub heartbeats: AtomicU64,
+    /// Heartbeats that failed or reported a problem.
+    pub heartbeats_missed: AtomicU64,
+    /// Violations found only by the background scan, plus counters that it corrected.
     pub drift: AtomicU64,
-    /// Rows of history pruned.
+    /// History rows pruned.
     pub pruned: AtomicU64,
     /// Inventory comparisons.
     pub comparisons: AtomicU64,
-    /// How long evaluations and rounds took.
+    /// Durations of evaluations and dispatch rounds.
     pub loops: LoopMetrics,
 }
 

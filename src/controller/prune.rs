@@ -1,92 +1,95 @@
-//! Pruning history by age: one controller at a time, in small batches with pauses, so that nobody waits for it.
+//! Prunes history by age. One controller at a time deletes small batches with pauses, so that other
+//! writers are not blocked.
 
 use super::metrics::add;
-use super::right::Right;
-use super::{Retention, Shared, millis};
-use crate::database::history::{self, History, Routine};
+use super::lease::LeaderLease;
+use super::{Retention, ControllerContext, millis};
+use crate::database::history::{self, HistoryTable, RoutineHistory};
 use crate::database::removal_markers;
 use crate::model::Millis;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Longer than a batch takes; another controller goes on after it.
-const LEASE: Duration = Duration::from_mins(1);
-/// Rows in a transaction.
-const BATCH: i64 = 1_000;
-/// Batches of one table in a round: the rest is for the next one, which then comes soon.
-const BATCHES: usize = 200;
-const SOON: Duration = Duration::from_secs(5);
-/// Others write between two batches.
-const PAUSE: Duration = Duration::from_millis(20);
-/// However little is asked for, limits on attempts an hour need those of the last one.
-const LEAST: Duration = Duration::from_hours(2);
-/// Only what was seen in the last minute is believed; a day tells a person which observers there were.
-const OBSERVED: Duration = Duration::from_hours(24);
+/// Longer than one batch takes. Another controller takes over after it expires.
+const LEASE_TTL: Duration = Duration::from_mins(1);
+/// Rows per transaction.
+const BATCH_SIZE: i64 = 1_000;
+/// Maximum batches per table and round. If rows remain, the next round starts early.
+const MAX_BATCHES: usize = 200;
+const CATCH_UP_INTERVAL: Duration = Duration::from_secs(5);
+/// Pause between batches that lets other writers proceed.
+const BATCH_PAUSE: Duration = Duration::from_millis(20);
+/// Minimum retention of attempts. Hourly attempt limits need the last hour's history.
+const MIN_ATTEMPT_RETENTION: Duration = Duration::from_hours(2);
+/// Retention of observations. Only the last minute is used, but a day shows operators which
+/// observers existed.
+const OBSERVATION_RETENTION: Duration = Duration::from_hours(24);
 
-/// Prunes now and then, until stopped.
-pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
-    let mut right = Right::new(&shared.database, "prune", &shared.holder, LEASE);
+/// Prunes periodically until stopped.
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let mut lease = LeaderLease::new(&shared.database, "prune", &shared.holder, LEASE_TTL);
     let mut more = false;
-    // What is routine is gone up to here, of each kind; a controller that begins looks at all that is left once.
-    let mut routine_from = [0; Routine::ALL.len()];
+    // Per kind, the time up to which routine history is pruned. A new controller scans all
+    // remaining rows once.
+    let mut routine_from = [0; RoutineHistory::ALL.len()];
     loop {
-        let period = shared.settings.retention.period;
-        let rest = if more { SOON.min(period) } else { period };
+        let period = shared.settings.retention.prune_interval;
+        let delay = if more { CATCH_UP_INTERVAL.min(period) } else { period };
         tokio::select! {
             () = stop.cancelled() => break,
-            () = tokio::time::sleep(shared.chance.around(rest)) => {}
+            () = tokio::time::sleep(shared.rng.jitter(delay)) => {}
         }
         more = tokio::select! {
             () = stop.cancelled() => break,
-            more = round(&shared, &mut right, &mut routine_from) => more,
+            more = round(&shared, &mut lease, &mut routine_from) => more,
         };
-        right.release().await;
+        lease.release().await;
     }
-    right.release().await;
+    lease.release().await;
 }
 
-/// `true`: there is more than one round takes.
-async fn round(shared: &Shared, right: &mut Right, routine_from: &mut [Millis; Routine::ALL.len()]) -> bool {
+/// Runs one pruning round. Returns `true` if rows remain.
+async fn round(shared: &ControllerContext, lease: &mut LeaderLease, routine_from: &mut [Millis; RoutineHistory::ALL.len()]) -> bool {
     let Ok(now) = shared.database.now().await else { return false };
     if let Err(error) = removal_markers::prune(&shared.database).await {
         tracing::warn!(error = &error as &dyn std::error::Error, "pruning removal markers failed");
     }
     let mut more = false;
-    for history in History::ALL {
-        let before = now - millis(kept(&shared.settings.retention, history));
-        let pruned = one(shared, right, history, before).await;
+    for history in HistoryTable::ALL {
+        let before = now - millis(retention_for(&shared.settings.retention, history));
+        let pruned = prune_table(shared, lease, history, before).await;
         if pruned > 0 {
             add(&shared.metrics.pruned, pruned);
-            tracing::info!(pruned, "{} were pruned by age", history.name());
+            tracing::info!(pruned, "pruned expired {}", history.name());
         }
-        more |= pruned >= BATCHES as u64 * BATCH.unsigned_abs();
+        more |= pruned >= MAX_BATCHES as u64 * BATCH_SIZE.unsigned_abs();
     }
-    let before = now - millis(shared.settings.retention.routine.max(LEAST));
-    for (kind, from) in Routine::ALL.into_iter().zip(routine_from) {
-        more |= routine(shared, right, kind, from, before).await;
+    let before = now - millis(shared.settings.retention.routine.max(MIN_ATTEMPT_RETENTION));
+    for (kind, from) in RoutineHistory::ALL.into_iter().zip(routine_from) {
+        more |= prune_routine(shared, lease, kind, from, before).await;
     }
     more
 }
 
-/// What is routine goes sooner than the rest. `true`: there is more than one round takes.
-async fn routine(
-    shared: &Shared,
-    right: &mut Right,
-    kind: Routine,
+/// Prunes routine history, which has a shorter retention. Returns `true` if rows remain.
+async fn prune_routine(
+    shared: &ControllerContext,
+    lease: &mut LeaderLease,
+    kind: RoutineHistory,
     from: &mut Millis,
     before: Millis,
 ) -> bool {
-    for _ in 0..BATCHES {
-        if !right.held().await {
+    for _ in 0..MAX_BATCHES {
+        if !lease.ensure_held().await {
             return false;
         }
-        let done = history::prune_routine(&shared.database, kind, *from, before, BATCH).await;
-        let (removed, next) = match done {
-            Ok(done) => done,
+        let result = history::prune_routine(&shared.database, kind, *from, before, BATCH_SIZE).await;
+        let (removed, next) = match result {
+            Ok(result) => result,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "{} could not be pruned", kind.name());
+                tracing::warn!(error, "failed to prune {}", kind.name());
                 return false;
             }
         };
@@ -95,41 +98,41 @@ async fn routine(
         if next >= before {
             return false;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(BATCH_PAUSE).await;
     }
     true
 }
 
-fn kept(retention: &Retention, history: History) -> Duration {
+fn retention_for(retention: &Retention, history: HistoryTable) -> Duration {
     match history {
-        History::Findings => retention.findings,
-        History::Attempts => retention.attempts.max(LEAST),
-        History::Evaluations => retention.evaluations,
-        History::Pushes => retention.pushes,
-        History::Audit => retention.audit,
-        History::Observations => OBSERVED,
+        HistoryTable::Findings => retention.findings,
+        HistoryTable::Attempts => retention.attempts.max(MIN_ATTEMPT_RETENTION),
+        HistoryTable::Evaluations => retention.evaluations,
+        HistoryTable::Pushes => retention.pushes,
+        HistoryTable::Audit => retention.audit_log,
+        HistoryTable::Observations => OBSERVATION_RETENTION,
     }
 }
 
-async fn one(shared: &Shared, right: &mut Right, history: History, before: Millis) -> u64 {
+async fn prune_table(shared: &ControllerContext, lease: &mut LeaderLease, history: HistoryTable, before: Millis) -> u64 {
     let mut pruned = 0;
-    for _ in 0..BATCHES {
-        if !right.held().await {
+    for _ in 0..MAX_BATCHES {
+        if !lease.ensure_held().await {
             return pruned;
         }
-        let removed = match history::prune(&shared.database, history, before, BATCH).await {
+        let removed = match history::prune(&shared.database, history, before, BATCH_SIZE).await {
             Ok(removed) => removed,
             Err(error) => {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(error, "{} could not be pruned", history.name());
+                tracing::warn!(error, "failed to prune {}", history.name());
                 return pruned;
             }
         };
         pruned += removed;
-        if removed < BATCH.unsigned_abs() {
+        if removed < BATCH_SIZE.unsigned_abs() {
             return pruned;
         }
-        tokio::time::sleep(PAUSE).await;
+        tokio::time::sleep(BATCH_PAUSE).await;
     }
     pruned
 }

@@ -1,7 +1,9 @@
-//! Counts how often each fileserver was recently the source of a transfer, so that the planner can spread reads.
+//! Counts how often each fileserver was recently the source of a transfer, so that the planner can
+//! spread reads.
 //!
-//! Live attempts alone are not enough: small transfers finish between two rounds. The counts are only a preference,
-//! so they stay in memory and restart at zero when another controller takes over.
+//! Live attempts alone are not enough: small transfers finish between two rounds. The counts are
+//! only a preference, so they stay in memory and restart at zero when another controller takes
+//! over.
 
 use crate::model::id::FileserverId;
 use crate::model::per_id::PerId;

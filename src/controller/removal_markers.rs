@@ -1,12 +1,13 @@
-//! Delivers removal markers to agents, so that a database rebuilt from disks keeps removed repositories removed.
+//! Delivers removal markers to agents, so that a database rebuilt from disks keeps removed
+//! repositories removed.
 //!
-//! The API delivers them before it responds, and a controller loop retries the rest. Delivery is idempotent and
-//! agents keep the newest marker, so no lease is needed.
+//! The API delivers them before it responds, and a controller loop retries the rest. Delivery is
+//! idempotent and agents keep the newest marker, so no lease is needed.
 
-use super::Shared;
+use super::ControllerContext;
 use crate::database::Database;
 use crate::database::removal_markers::{self, PendingMarker};
-use crate::fleet::Agents;
+use crate::fleet::AgentClient;
 use crate::model::id::RepositoryId;
 use futures::future::join_all;
 use std::ops::RangeInclusive;
@@ -19,10 +20,10 @@ const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 const AGENT_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Retries undelivered markers until stopped.
-pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
     let retry = async {
         loop {
-            tokio::time::sleep(shared.chance.around(RETRY_INTERVAL)).await;
+            tokio::time::sleep(shared.rng.jitter(RETRY_INTERVAL)).await;
             let mut first = RepositoryId(0);
             while let Some(last) =
                 deliver(&shared.database, &shared.agents, first..=RepositoryId(i64::MAX)).await
@@ -34,11 +35,11 @@ pub(super) async fn run(shared: Arc<Shared>, stop: CancellationToken) {
     stop.run_until_cancelled(retry).await;
 }
 
-/// Delivers one batch of pending markers of the repositories in `ids`, and returns the last repository of the batch.
-/// Failures are logged, and their markers stay queued.
+/// Delivers one batch of pending markers of the repositories in `ids`, and returns the last
+/// repository of the batch. Failures are logged, and their markers stay queued.
 pub async fn deliver(
     db: &Database,
-    agents: &Agents,
+    agents: &AgentClient,
     ids: RangeInclusive<RepositoryId>,
 ) -> Option<RepositoryId> {
     let batch = removal_markers::pending(db, ids).await;
@@ -58,7 +59,7 @@ pub async fn deliver(
 
 async fn deliver_one(
     db: &Database,
-    agents: &Agents,
+    agents: &AgentClient,
     pending: &PendingMarker,
 ) -> Result<(), Box<dyn std::error::Error + Send + Sync>> {
     let call = agents.put_removal_marker(&pending.agent, pending.repository, &pending.marker);

@@ -1,46 +1,46 @@
-//! How many attempts were started within the last minute, by repair: what limits on starts are held against.
+//! Counts the attempts started in the last minute per repair, for start rate limits.
 //!
-//! At three thousand a second that minute holds 180,000, and counting them took longer than
-//! all else that a round does. What was started stays started: so each second is counted
-//! once, when nothing can be added to it any more. Nothing is counted that SQL does not say,
-//! and a controller that takes over reads the whole minute.
+//! At 3,000 starts per second a minute has 180,000 rows, and counting them would dominate the
+//! round. Each second's count is therefore cached once it is final. All counts come from the
+//! database, and a controller that takes over reads the whole minute.
 
 use crate::database::{Database, Result, attempts};
 use crate::model::Millis;
 use std::collections::BTreeMap;
 
 const SECOND: Millis = 1_000;
-/// Seconds of a minute, the one in which it begins included: never more are started than allowed.
-const MINUTE: Millis = 61;
-/// A second is counted for good after so many: until then a commit may be under way.
-const OPEN: Millis = 3;
+/// Window length in seconds. It includes the partial first second, so that the limit is never
+/// exceeded.
+const WINDOW_SECONDS: Millis = 61;
+/// Seconds after which a count is final. Until then, a commit may still be in flight.
+const UNSETTLED_SECONDS: Millis = 3;
 
-/// What is counted, by second and repair.
+/// Start counts by second and repair.
 #[derive(Debug, Default)]
-pub(super) struct Starts {
+pub(super) struct StartCounter {
     seconds: BTreeMap<Millis, BTreeMap<String, u32>>,
-    /// The first second that is to be read again.
-    open: Millis,
+    /// First second that must be read again.
+    reread_from: Millis,
 }
 
-impl Starts {
-    /// Starts of the last minute, by repair.
-    pub(super) async fn look(&mut self, db: &Database, now: Millis) -> Result<BTreeMap<String, u32>> {
-        let this = now / SECOND;
-        let first = this - MINUTE + 1;
-        // After a clock that went back nothing is known.
-        let open = if self.open <= this { self.open.max(first) } else { first };
-        let new = attempts::started_since(db, open * SECOND).await?;
-        self.seconds.retain(|second, _| (first..open).contains(second));
-        for (second, repair, many) in new {
-            let many = u32::try_from(many).unwrap_or(u32::MAX);
-            self.seconds.entry(second).or_default().insert(repair, many);
+impl StartCounter {
+    /// Returns the starts in the last minute, by repair.
+    pub(super) async fn counts(&mut self, db: &Database, now: Millis) -> Result<BTreeMap<String, u32>> {
+        let current = now / SECOND;
+        let first = current - WINDOW_SECONDS + 1;
+        // Discard the cache if the clock went backwards.
+        let reread_from = if self.reread_from <= current { self.reread_from.max(first) } else { first };
+        let new = attempts::started_since(db, reread_from * SECOND).await?;
+        self.seconds.retain(|second, _| (first..reread_from).contains(second));
+        for (second, repair, count) in new {
+            let count = u32::try_from(count).unwrap_or(u32::MAX);
+            self.seconds.entry(second).or_default().insert(repair, count);
         }
-        self.open = this - OPEN;
+        self.reread_from = current - UNSETTLED_SECONDS;
         let mut started: BTreeMap<String, u32> = BTreeMap::new();
-        for (repair, many) in self.seconds.values().flatten() {
-            let all = started.entry(repair.clone()).or_default();
-            *all = all.saturating_add(*many);
+        for (repair, count) in self.seconds.values().flatten() {
+            let total = started.entry(repair.clone()).or_default();
+            *total = total.saturating_add(*count);
         }
         Ok(started)
     }
@@ -50,7 +50,7 @@ impl Starts {
 mod tests {
     use super::*;
     use crate::database::on_writer;
-    use crate::database::scratch::Scratch;
+    use crate::database::scratch::ScratchDatabase;
 
     async fn start(db: &Database, id: i64, at: Millis) {
         on_writer!(db, p => sqlx::query(
@@ -63,22 +63,22 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_second_that_is_over_is_counted_once_and_forgotten_after_a_minute() {
-        let scratch = Scratch::sqlite().await.unwrap();
-        let (db, mut starts) = (scratch.database(), Starts::default());
+    async fn past_seconds_are_cached_and_expire_after_a_minute() {
+        let scratch = ScratchDatabase::sqlite().await.unwrap();
+        let (db, mut starts) = (scratch.database(), StartCounter::default());
         let now = 1_000_000_000;
         for (id, age) in [(1, 59_000), (2, 30_000), (3, 100), (4, 80_000)] {
             start(db, id, now - age).await;
         }
         let count = |started: BTreeMap<String, u32>| started.get("resync").copied().unwrap_or(0);
-        assert_eq!(count(starts.look(db, now).await.unwrap()), 3);
-        // Long ago: nobody looks there again, but for one who is new.
+        assert_eq!(count(starts.counts(db, now).await.unwrap()), 3);
+        // This second is already cached, so only a new counter reads it.
         start(db, 5, now - 20_000).await;
         start(db, 6, now - 50).await;
-        assert_eq!(count(starts.look(db, now).await.unwrap()), 4);
-        assert_eq!(count(Starts::default().look(db, now).await.unwrap()), 5);
-        assert_eq!(count(starts.look(db, now + 10_000).await.unwrap()), 3);
-        assert_eq!(count(starts.look(db, now - 10_000).await.unwrap()), 5, "a clock that went back");
+        assert_eq!(count(starts.counts(db, now).await.unwrap()), 4);
+        assert_eq!(count(StartCounter::default().counts(db, now).await.unwrap()), 5);
+        assert_eq!(count(starts.counts(db, now + 10_000).await.unwrap()), 3);
+        assert_eq!(count(starts.counts(db, now - 10_000).await.unwrap()), 5, "the clock went backwards");
         scratch.close().await;
     }
 }

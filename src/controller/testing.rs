@@ -1,20 +1,19 @@
-//! Builders for the tests of the loops: fileservers, and a controller over real SQL with
-//! agents that are a table in memory.
+//! Test fixtures: fileserver rows, and a controller with a real database and in-memory fake agents.
 
-use super::{Controller, Metrics, Pace, Settings};
-use crate::database::scratch::Scratch;
+use super::{Controller, ControllerMetrics, HeartbeatConfig, ControllerSettings};
+use crate::database::scratch::ScratchDatabase;
 use crate::database::{Database, fileservers, repositories};
-use crate::fleet::Agents;
-use crate::goal::library::Library;
-use crate::goal::session::Source;
-use crate::model::chance::Chance;
+use crate::fleet::AgentClient;
+use crate::goal::library::GoalLibrary;
+use crate::goal::session::GoalEvaluator;
+use crate::model::rng::Rng;
 use crate::model::checksum::Checksum;
 use crate::model::fleet::{Fileserver, Health, Intent, ObjectFormat};
-use crate::model::grant::{Enrolment, Part, Role};
+use crate::model::grant::{Credentials, Component, Role};
 use crate::model::id::{FileserverId, RackId, RepositoryId};
-use crate::model::wire::{InventoryEntry, InventoryPage, Status};
-use crate::queue::{Nudge, Reminders};
-use crate::repair::Repairs;
+use crate::model::wire::{InventoryEntry, InventoryPage, AgentStatus};
+use crate::queue::{ReconcileTrigger, AttemptNotifier};
+use crate::repair::RepairSet;
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -28,7 +27,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-/// A fileserver that serves, is online and counts, in a rack of its own.
+/// Builds a serving, online, countable fileserver in its own rack.
 pub(crate) fn fileserver(id: i64) -> Fileserver {
     Fileserver {
         id: FileserverId(id),
@@ -40,7 +39,7 @@ pub(crate) fn fileserver(id: i64) -> Fileserver {
         health: Health::Online,
         health_since: 0,
         offline_ms: 0,
-        counts: true,
+        counts_for_replication: true,
         empty_since: None,
         compared_start_id: Some("start-1".into()),
         start_id: Some("start-1".into()),
@@ -60,101 +59,101 @@ pub(crate) fn fileserver(id: i64) -> Fileserver {
     }
 }
 
-/// What one agent in memory is.
+/// State of one fake agent.
 #[derive(Clone)]
-struct Machine {
+struct FakeAgent {
     dead: bool,
-    /// What it says is wrong with it.
-    trouble: Option<String>,
+    /// Problem that the agent reports.
+    problem: Option<String>,
     start: String,
     root: String,
     generation: i64,
     entries: BTreeMap<RepositoryId, InventoryEntry>,
 }
 
-type Machines = Arc<Mutex<BTreeMap<String, Machine>>>;
+type FakeAgents = Arc<Mutex<BTreeMap<String, FakeAgent>>>;
 
-/// Real SQL, a directory of goals, and agents that answer for their status and inventory.
-pub(super) struct Stage {
-    scratch: Scratch,
+/// A real database, a goal directory, and fake agents that serve status and inventory.
+pub(super) struct ControllerFixture {
+    scratch: ScratchDatabase,
     directory: tempfile::TempDir,
-    machines: Machines,
+    agents: FakeAgents,
     pub(super) ids: Vec<FileserverId>,
-    pub(super) nudge: Nudge,
-    pub(super) metrics: Arc<Metrics>,
+    pub(super) trigger: ReconcileTrigger,
+    pub(super) metrics: Arc<ControllerMetrics>,
     running: JoinSet<()>,
-    /// What its controllers know of repairs.
-    pub(super) repairs: Repairs,
-    /// Other databases that goals may name.
+    /// Repair definitions for the controllers.
+    pub(super) repairs: RepairSet,
+    /// Additional databases that goals may reference.
     pub(super) databases: Vec<(String, String)>,
-    /// At what share of their pace its controllers go.
-    pub(super) pace: Arc<AtomicU32>,
+    /// Backpressure rate of the controllers, in percent.
+    pub(super) rate: Arc<AtomicU32>,
 }
 
-/// Settings under which nothing waits long.
-pub(super) fn quick() -> Settings {
-    let pace = Pace {
+/// Settings with short intervals.
+pub(super) fn fast_settings() -> ControllerSettings {
+    let heartbeat = HeartbeatConfig {
         online: Duration::from_millis(100),
         suspect: Duration::from_millis(50),
         offline: Duration::from_millis(50),
         timeout: Duration::from_secs(5),
-        ..Pace::default()
+        ..HeartbeatConfig::default()
     };
-    Settings {
-        reload: Duration::from_millis(200),
-        dispatch: Duration::from_millis(50),
-        grace: Duration::from_secs(1),
-        pace,
-        ..Settings::default()
+    ControllerSettings {
+        reload_interval: Duration::from_millis(200),
+        dispatch_interval: Duration::from_millis(50),
+        grace_period: Duration::from_secs(1),
+        heartbeat,
+        ..ControllerSettings::default()
     }
 }
 
-pub(super) async fn stage(scratch: Scratch, many: u8) -> Stage {
-    let (machines, mut running, mut ids) = (Machines::default(), JoinSet::new(), Vec::new());
-    for number in 1..=many {
+pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixture {
+    let (agents, mut running, mut ids) = (FakeAgents::default(), JoinSet::new(), Vec::new());
+    for number in 1..=count {
         let name = format!("fs-{number}");
         let (start, root) = ("start-1".to_owned(), format!("root-{number}"));
-        let machine =
-            Machine { dead: false, trouble: None, start, root, generation: 1, entries: BTreeMap::new() };
-        machines.lock().unwrap().insert(name.clone(), machine);
+        let agent =
+            FakeAgent { dead: false, problem: None, start, root, generation: 1, entries: BTreeMap::new() };
+        agents.lock().unwrap().insert(name.clone(), agent);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         let router = Router::new()
             .route("/v1/status", get(status))
             .route("/v1/inventory", get(inventory))
-            .with_state((name.clone(), Arc::clone(&machines)));
+            .with_state((name.clone(), Arc::clone(&agents)));
         running.spawn(async move { axum::serve(listener, router).await.unwrap() });
         ids.push(add(scratch.database(), &name, number, &url).await);
     }
     let directory = tempfile::tempdir().unwrap();
-    let (nudge, metrics) = (Nudge::new(), Arc::new(Metrics::default()));
+    let (trigger, metrics) = (ReconcileTrigger::new(), Arc::new(ControllerMetrics::default()));
     let repairs = crate::repair::library::shipped().unwrap();
-    let (databases, pace) = (Vec::new(), Arc::new(AtomicU32::new(100)));
-    Stage { scratch, directory, machines, ids, nudge, metrics, running, repairs, databases, pace }
+    let (databases, rate) = (Vec::new(), Arc::new(AtomicU32::new(100)));
+    ControllerFixture { scratch, directory, agents, ids, trigger, metrics, running, repairs, databases, rate }
 }
 
 async fn add(db: &Database, name: &str, number: u8, url: &str) -> FileserverId {
     let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let part = Part { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key };
-    let id = fileservers::add(db, name, &format!("rack-{number}"), url, &part).await.unwrap();
+    let component = Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key };
+    let id = fileservers::add(db, name, &format!("rack-{number}"), url, &component).await.unwrap();
     let health = Health::Online;
     let verdict =
-        fileservers::Verdict { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None };
-    fileservers::record_verdicts(db, &[verdict]).await.unwrap();
+        fileservers::HealthAssessment { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None };
+    fileservers::record_assessments(db, &[verdict]).await.unwrap();
     id
 }
 
-impl Stage {
+impl ControllerFixture {
     pub(super) fn db(&self) -> &Database {
         self.scratch.database()
     }
 
-    pub(super) fn goal(&self, name: &str, text: &str) {
+    pub(super) fn write_goal(&self, name: &str, text: &str) {
         std::fs::write(self.directory.path().join(format!("{name}.sql")), text).unwrap();
     }
 
-    /// A file beside the goals, whatever its name.
-    pub(super) fn beside_goals(&self, file: &str) -> std::path::PathBuf {
+    /// Path of a file in the goal directory.
+    pub(super) fn goal_dir_path(&self, file: &str) -> std::path::PathBuf {
         self.directory.path().join(file)
     }
 
@@ -162,76 +161,76 @@ impl Stage {
         std::fs::remove_file(self.directory.path().join(format!("{name}.sql"))).unwrap();
     }
 
-    /// A repository with copies on the first so many fileservers.
-    pub(super) async fn repository(&self, name: &str, wanted: u32, copies: usize) -> RepositoryId {
-        let on = &self.ids[..copies];
+    /// Creates a repository with replicas on the first few fileservers.
+    pub(super) async fn repository(&self, name: &str, replication_factor: u32, replicas: usize) -> RepositoryId {
+        let on = &self.ids[..replicas];
         let db = self.db();
-        let import = repositories::plan_import(db, name, ObjectFormat::Sha1, wanted, 10, on).await.unwrap();
+        let import = repositories::plan_import(db, name, ObjectFormat::Sha1, replication_factor, 10, on).await.unwrap();
         let holders: Vec<_> = on.iter().map(|id| (*id, 100)).collect();
         let checksum = Checksum { key: 1, sum: [1; 32] };
-        let made = repositories::finish_import(db, import.id, &checksum, &holders).await.unwrap();
-        for number in 1..=copies {
-            self.note(&format!("fs-{number}"), made.id, true);
+        let created = repositories::finish_import(db, import.id, &checksum, &holders).await.unwrap();
+        for number in 1..=replicas {
+            self.set_present(&format!("fs-{number}"), created.id, true);
         }
-        made.id
+        created.id
     }
 
-    fn note(&self, machine: &str, repository: RepositoryId, present: bool) {
-        let mut machines = self.machines.lock().unwrap();
-        let machine = machines.get_mut(machine).unwrap();
-        machine.generation += 1;
-        let generation = machine.generation;
+    fn set_present(&self, agent: &str, repository: RepositoryId, present: bool) {
+        let mut agents = self.agents.lock().unwrap();
+        let agent = agents.get_mut(agent).unwrap();
+        agent.generation += 1;
+        let generation = agent.generation;
         let entry =
             InventoryEntry { repository, generation, present, changed: false, bytes: 100, version: 0 };
-        machine.entries.insert(repository, entry);
+        agent.entries.insert(repository, entry);
     }
 
-    pub(super) fn hold(&self, machine: &str, repository: RepositoryId) {
-        self.note(machine, repository, true);
+    pub(super) fn add_replica(&self, agent: &str, repository: RepositoryId) {
+        self.set_present(agent, repository, true);
     }
 
-    pub(super) fn lose(&self, machine: &str, repository: RepositoryId) {
-        self.note(machine, repository, false);
+    pub(super) fn remove_replica(&self, agent: &str, repository: RepositoryId) {
+        self.set_present(agent, repository, false);
     }
 
-    /// What stands beside a copy as its version.
-    pub(super) fn journal(&self, machine: &str, repository: RepositoryId, version: i64) {
-        self.with(machine, |machine| machine.entries.get_mut(&repository).unwrap().version = version);
+    /// Sets a replica's journalled version.
+    pub(super) fn set_version(&self, agent: &str, repository: RepositoryId, version: i64) {
+        self.update_agent(agent, |agent| agent.entries.get_mut(&repository).unwrap().version = version);
     }
 
-    fn with(&self, machine: &str, change: impl FnOnce(&mut Machine)) {
-        change(self.machines.lock().unwrap().get_mut(machine).unwrap());
+    fn update_agent(&self, agent: &str, change: impl FnOnce(&mut FakeAgent)) {
+        change(self.agents.lock().unwrap().get_mut(agent).unwrap());
     }
 
-    pub(super) fn kill(&self, machine: &str) {
-        self.with(machine, |machine| machine.dead = true);
+    pub(super) fn kill(&self, agent: &str) {
+        self.update_agent(agent, |agent| agent.dead = true);
     }
 
-    /// From now on its agent answers that something is wrong with it.
-    pub(super) fn trouble(&self, machine: &str, words: &str) {
-        self.with(machine, |machine| machine.trouble = Some(words.to_owned()));
+    /// Makes the agent report a problem from now on.
+    pub(super) fn report_problem(&self, agent: &str, message: &str) {
+        self.update_agent(agent, |agent| agent.problem = Some(message.to_owned()));
     }
 
-    pub(super) fn revive(&self, machine: &str) {
-        self.with(machine, |machine| (machine.dead, machine.start) = (false, "start-2".into()));
+    pub(super) fn revive(&self, agent: &str) {
+        self.update_agent(agent, |agent| (agent.dead, agent.start) = (false, "start-2".into()));
     }
 
-    pub(super) fn replace_root(&self, machine: &str) {
-        self.with(machine, |machine| {
-            (machine.start, machine.root) = ("start-2".into(), "another".into());
-            machine.entries.clear();
+    pub(super) fn replace_root(&self, agent: &str) {
+        self.update_agent(agent, |agent| {
+            (agent.start, agent.root) = ("start-2".into(), "another".into());
+            agent.entries.clear();
         });
     }
 
-    /// Runs a controller; it ends with the token.
-    pub(super) async fn run(&mut self, settings: Settings) -> CancellationToken {
+    /// Starts a controller and returns the token that stops it.
+    pub(super) async fn run(&mut self, settings: ControllerSettings) -> CancellationToken {
         let repairs = Arc::new(self.repairs.clone());
         let subjects = repairs.by_name.values().map(|repair| (repair.name.clone(), repair.subject)).collect();
-        let mut source = Source::new(self.scratch.url()).unwrap();
+        let mut source = GoalEvaluator::new(self.scratch.url()).unwrap();
         for (name, url) in &self.databases {
             source = source.with_database(name, url).unwrap();
         }
-        let goals = Library::load(self.directory.path(), source.clone(), subjects).await.unwrap();
+        let goals = GoalLibrary::load(self.directory.path(), source.clone(), subjects).await.unwrap();
         let controller = Controller {
             name: "c".into(),
             settings,
@@ -239,12 +238,12 @@ impl Stage {
             source,
             goals,
             repairs: repairs.into(),
-            agents: Agents::new(&enrolment()).unwrap(),
-            reminders: Reminders::in_process(),
-            pace: Arc::clone(&self.pace),
-            nudge: self.nudge.clone(),
+            agents: AgentClient::new(&credentials()).unwrap(),
+            notifier: AttemptNotifier::in_process(),
+            rate: Arc::clone(&self.rate),
+            trigger: self.trigger.clone(),
             metrics: Arc::clone(&self.metrics),
-            chance: Arc::new(Chance::new(self.running.len() as u64)),
+            rng: Arc::new(Rng::new(self.running.len() as u64)),
         };
         let stop = CancellationToken::new();
         let token = stop.clone();
@@ -256,11 +255,11 @@ impl Stage {
         self.metrics.rounds.load(Ordering::Relaxed)
     }
 
-    pub(super) fn statuses(&self) -> u64 {
-        self.metrics.statuses.load(Ordering::Relaxed)
+    pub(super) fn heartbeats(&self) -> u64 {
+        self.metrics.heartbeats.load(Ordering::Relaxed)
     }
 
-    pub(super) async fn number(&self, text: &'static str) -> i64 {
+    pub(super) async fn query_i64(&self, text: &'static str) -> i64 {
         if self.scratch.url().starts_with("sqlite:") {
             let pool = sqlx::SqlitePool::connect(self.scratch.url()).await.unwrap();
             return sqlx::query_scalar(text).fetch_one(&pool).await.unwrap();
@@ -269,8 +268,8 @@ impl Stage {
         sqlx::query_scalar(text).fetch_one(&pool).await.unwrap()
     }
 
-    /// Makes a situation that no room makes.
-    pub(super) async fn write(&self, text: &'static str) {
+    /// Executes raw SQL to create a state that the database API cannot.
+    pub(super) async fn execute(&self, text: &'static str) {
         if self.scratch.url().starts_with("sqlite:") {
             let pool = sqlx::SqlitePool::connect(self.scratch.url()).await.unwrap();
             sqlx::query(text).execute(&pool).await.unwrap();
@@ -280,41 +279,42 @@ impl Stage {
         sqlx::query(text).execute(&pool).await.unwrap();
     }
 
-    /// Waits for it, so long as a machine may take that has other things to do.
-    pub(super) async fn until(&self, what: &str, is: impl AsyncFn(&Self) -> bool) {
-        let holds = async {
-            let mut asked = tokio::time::Instant::now();
-            while !is(self).await {
-                // A dear question is asked less often: it takes the processor from what it waits for.
-                let rest = (asked.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_millis(200));
-                tokio::time::sleep(rest).await;
-                asked = tokio::time::Instant::now();
+    /// Polls until the condition is true, with a timeout generous enough for a busy machine.
+    pub(super) async fn wait_until(&self, what: &str, condition: impl AsyncFn(&Self) -> bool) {
+        let poll = async {
+            let mut polled_at = tokio::time::Instant::now();
+            while !condition(self).await {
+                // Poll expensive conditions less often, because they take CPU time from the work
+                // under test.
+                let delay = (polled_at.elapsed() * 3).clamp(Duration::from_millis(20), Duration::from_millis(200));
+                tokio::time::sleep(delay).await;
+                polled_at = tokio::time::Instant::now();
             }
         };
-        assert!(tokio::time::timeout(Duration::from_secs(90), holds).await.is_ok(), "never came: {what}");
+        assert!(tokio::time::timeout(Duration::from_secs(90), poll).await.is_ok(), "timed out waiting for: {what}");
     }
 }
 
-fn enrolment() -> Enrolment {
+fn credentials() -> Credentials {
     let base64 = base64::engine::general_purpose::STANDARD;
     let secret = [7; 32];
     let key = ed25519_dalek::SigningKey::from_bytes(&secret);
     let public_key = base64.encode(key.verifying_key().to_bytes());
-    let part = Part { id: "c".into(), name: "c".into(), role: Role::Controller, public_key };
+    let component = Component { id: "c".into(), name: "c".into(), role: Role::Controller, public_key };
     let (fleet, secret_key) = ("fleet".into(), base64.encode(secret));
-    Enrolment { fleet, part, secret_key, parts: vec![], checksum_key: None }
+    Credentials { fleet, component, secret_key, components: vec![], checksum_key: None }
 }
 
-async fn status(State((name, machines)): State<(String, Machines)>) -> Response {
-    let machine = machines.lock().unwrap()[&name].clone();
-    if machine.dead {
+async fn status(State((name, agents)): State<(String, FakeAgents)>) -> Response {
+    let agent = agents.lock().unwrap()[&name].clone();
+    if agent.dead {
         return StatusCode::BAD_GATEWAY.into_response();
     }
-    let status = Status {
+    let status = AgentStatus {
         fileserver: name,
-        start_id: machine.start,
-        root: format!("/{}", machine.root),
-        root_id: machine.root,
+        start_id: agent.start,
+        root: format!("/{}", agent.root),
+        root_id: agent.root,
         capacity: 1 << 40,
         disk_used: 1,
         disk_free: 1 << 40,
@@ -324,34 +324,34 @@ async fn status(State((name, machines)): State<(String, Machines)>) -> Response 
         whole_disk: false,
         agent_version: "1".into(),
         git_version: "2".into(),
-        inventory_generation: machine.generation,
+        inventory_generation: agent.generation,
         inventory_complete: true,
-        parts_digest: String::new(),
+        components_digest: String::new(),
         locks_removed: 0,
         highest_repair_epoch: 0,
         highest_push_epoch: 0,
-        trouble: machine.trouble,
+        self_test_error: agent.problem,
     };
     axum::Json(status).into_response()
 }
 
 #[derive(serde::Deserialize)]
-struct Asked {
+struct InventoryQuery {
     since: i64,
     after: RepositoryId,
     limit: usize,
 }
 
 async fn inventory(
-    State((name, machines)): State<(String, Machines)>,
-    Query(asked): Query<Asked>,
+    State((name, agents)): State<(String, FakeAgents)>,
+    Query(query): Query<InventoryQuery>,
 ) -> Response {
-    let machine = machines.lock().unwrap()[&name].clone();
-    let wanted = |entry: &&InventoryEntry| entry.generation > asked.since && entry.repository > asked.after;
+    let agent = agents.lock().unwrap()[&name].clone();
+    let matches = |entry: &&InventoryEntry| entry.generation > query.since && entry.repository > query.after;
     let mut entries: Vec<_> =
-        machine.entries.values().filter(wanted).take(asked.limit + 1).cloned().collect();
-    let more = entries.len() > asked.limit;
-    entries.truncate(asked.limit);
-    let (start_id, generation) = (machine.start, machine.generation);
+        agent.entries.values().filter(matches).take(query.limit + 1).cloned().collect();
+    let more = entries.len() > query.limit;
+    entries.truncate(query.limit);
+    let (start_id, generation) = (agent.start, agent.generation);
     axum::Json(InventoryPage { start_id, generation, entries, more }).into_response()
 }

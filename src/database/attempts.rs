@@ -1,11 +1,12 @@
-//! Attempts: admitted, claimed, renewed, ended. Each change is a compare-and-set on state and epoch.
+//! Attempt lifecycle: admit, claim, renew and finish. Every transition is a compare-and-set on
+//! state and epoch.
 //!
-//! This file has what a dispatcher and a worker do to an attempt that lives; how attempts
-//! end, and what that means for their findings, is in `ending`.
+//! This file contains the dispatcher's and workers' operations on live attempts. See `completion`
+//! for how attempts end and how that affects their findings.
 use super::rows::{self, AttemptRow};
 use super::transaction::{Tx, retrying, within};
-use super::values::{Ids, Words};
-use super::{Database, Doing, Result, on, on_writer};
+use super::values::{Ids, Strings};
+use super::{Database, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 use crate::model::attempt::{Attempt, Plan, Step};
 use crate::model::finding::Finding;
@@ -13,23 +14,24 @@ use crate::model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use sqlx::types::Json;
 use std::cmp::Reverse;
 
-mod cancelling;
-mod ending;
+mod cancellation;
+mod completion;
 mod success;
 mod write_lock;
 
-pub use cancelling::{cancel_for, cancel_one};
-pub use ending::{anything_over, cancel_obsolete, finish, take_lost, yield_repository};
-pub(super) use success::Success;
+pub use cancellation::{cancel_and_postpone, cancel_one};
+pub use completion::{has_lost_or_obsolete, cancel_obsolete, finish, reap_lost, preempt};
+pub(super) use success::SucceededAttempt;
 pub use write_lock::renew_write_lock;
 
-/// All live attempts: queued, and running ones whether or not their lease holds. Bounded by the limits. Those whose
-/// step this program does not know are left to the newer one that made them.
+/// Returns all queued and running attempts, including those with expired leases. The concurrency
+/// limits bound the result. Attempts with unknown steps are left to the newer version that created
+/// them.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn live(db: &Database) -> Result<Vec<Attempt>> {
-    let text = db.engine().text(
+    let sql = db.engine().sql(
         "/* attempts::live, sqlite */ SELECT id, finding_id, goal, subject, repair, number, state, lane, priority, plan, \
                 epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
           WHERE step IN (SELECT value FROM json_each($1)) ORDER BY id",
@@ -37,34 +39,35 @@ pub async fn live(db: &Database) -> Result<Vec<Attempt>> {
                 plan, epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
           WHERE step = ANY($1) ORDER BY id",
     );
-    let rows: Vec<AttemptRow> = on!(db, p => sqlx::query_as(text).bind(known_steps()).fetch_all(p).await)
-        .doing("reading live attempts")?;
-    rows::all(rows)
+    let rows: Vec<AttemptRow> = on!(db, p => sqlx::query_as(sql).bind(known_steps()).fetch_all(p).await)
+        .sql_context("reading live attempts")?;
+    rows::convert_all(rows)
 }
 
-/// Repositories that live attempts change on a fileserver, whether or not this program knows their steps. Every comparison of
-/// an inventory asks, some thirty a second in a large fleet: the plans of all attempts are not read for it.
+/// Returns the repositories that live attempts are modifying on a fileserver, including attempts
+/// with unknown steps. Avoids reading plans, because every inventory comparison calls it (about 30
+/// times per second in a large fleet).
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn changing(db: &Database, fileserver: FileserverId) -> Result<Vec<RepositoryId>> {
+/// Fails on a database error.
+pub async fn repositories_under_repair(db: &Database, fileserver: FileserverId) -> Result<Vec<RepositoryId>> {
     on!(db, p => sqlx::query_scalar(
         "/* attempts::changing */ SELECT repository_id FROM attempts \
           WHERE destination_id = $1 AND repository_id IS NOT NULL",
     )
     .bind(fileserver).fetch_all(p).await)
-    .doing("reading what attempts change on a fileserver")
+    .sql_context("reading repositories under repair on a fileserver")
 }
 
-/// The steps that this program knows.
-fn known_steps() -> Words {
-    Words(Step::ALL.iter().map(|step| step.as_str().to_owned()).collect())
+/// Names of the steps that this binary supports.
+fn known_steps() -> Strings {
+    Strings(Step::ALL.iter().map(|step| step.as_str().to_owned()).collect())
 }
 
-/// Attempts that were started (queued) since a moment, by second and repair: for the limit per minute.
+/// Counts attempts queued since `since`, by second and repair, for the per-minute rate limit.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn started_since(db: &Database, since: Millis) -> Result<Vec<(Millis, String, i64)>> {
     on!(db, p => sqlx::query_as(
         "/* attempts::started_since */ SELECT queued_at / 1000, repair, count(*) FROM \
@@ -73,7 +76,7 @@ pub async fn started_since(db: &Database, since: Millis) -> Result<Vec<(Millis, 
           GROUP BY queued_at / 1000, repair ORDER BY queued_at / 1000, repair",
     )
     .bind(since).fetch_all(p).await)
-    .doing("counting started attempts")
+    .sql_context("counting started attempts")
 }
 
 #[derive(serde::Serialize)]
@@ -101,11 +104,12 @@ impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
     }
 }
 
-/// In one transaction: an attempt queued for each plan and its finding running. Left out, and not an error: findings that
-/// are no longer ready, and subjects that got another attempt meanwhile. Returns those made, each with its finding.
+/// Queues an attempt for each plan and marks its finding as running, in one transaction. Skips
+/// findings that are no longer ready and subjects that already have an attempt. Returns the new
+/// attempts with their findings.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn admit(db: &Database, admitted: &[(Finding, Plan)]) -> Result<Vec<(AttemptId, FindingId)>> {
     if admitted.is_empty() {
         return Ok(Vec::new());
@@ -115,11 +119,12 @@ pub async fn admit(db: &Database, admitted: &[(Finding, Plan)]) -> Result<Vec<(A
 }
 
 async fn try_admit(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(AttemptId, FindingId)>> {
-    let doing = "admitting attempts";
-    // Nobody hears of an attempt before a worker has claimed it, and that commit takes this one along.
-    let mut tx = Tx::begin_lightly(db).await?;
+    let context = "admitting attempts";
+    // An asynchronous commit is safe: an attempt has no external effect until it is claimed, and
+    // the claim's commit also flushes this one.
+    let mut tx = Tx::begin_non_durable(db).await?;
     let ready = lock_ready(&mut tx, &Ids(rows.iter().map(|row| row.finding_id).collect())).await?;
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* attempts::admit, sqlite */ INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, \
                 number, state, lane, priority, plan, source_id, destination_id, bytes, queued_at) \
          SELECT f.id, f.goal, f.subject, a.value->>'repository_id', f.repair, a.value->>'step', \
@@ -141,40 +146,41 @@ async fn try_admit(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(AttemptId
           WHERE f.repair IS NOT NULL AND f.id = ANY($2) \
           ORDER BY a.place ON CONFLICT DO NOTHING RETURNING id, finding_id",
     );
-    let made: Vec<(AttemptId, FindingId)> = within!(&mut tx, c => sqlx::query_as(text)
+    let created: Vec<(AttemptId, FindingId)> = within!(&mut tx, c => sqlx::query_as(sql)
         .bind(Json(rows)).bind(&ready).fetch_all(c).await)
-    .doing(doing)?;
-    let running = Ids(made.iter().map(|(_, finding)| finding.0).collect());
-    let text = tx.engine().text(
+    .sql_context(context)?;
+    let running = Ids(created.iter().map(|(_, finding)| finding.0).collect());
+    let sql = tx.engine().sql(
         "/* attempts::start_findings, sqlite */ UPDATE findings SET state = 'running', deferral = NULL \
           WHERE id IN (SELECT value FROM json_each($1))",
         "/* attempts::start_findings, postgres */ UPDATE findings SET state = 'running', deferral = NULL \
           WHERE id = ANY($1)",
     );
-    within!(&mut tx, c => sqlx::query(text).bind(&running).execute(c).await.map(drop)).doing(doing)?;
+    within!(&mut tx, c => sqlx::query(sql).bind(&running).execute(c).await.map(drop)).sql_context(context)?;
     tx.commit().await?;
-    Ok(made)
+    Ok(created)
 }
 
-/// Of these findings, those that are ready; they stay so to the end of the transaction.
+/// Locks and returns those of the given findings that are ready.
 async fn lock_ready(tx: &mut Tx, ids: &Ids) -> Result<Ids> {
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* attempts::lock_ready, sqlite */ SELECT id FROM findings \
           WHERE id IN (SELECT value FROM json_each($1)) AND state = 'ready'",
-        // Not by an index of what is ready, of which there may be very much: by the ids.
+        // Forces a lookup by ID: the index of ready findings may be very large.
         "/* attempts::lock_ready, postgres */ SELECT id FROM findings WHERE id = ANY($1) AND state || '' = 'ready' \
           ORDER BY id FOR UPDATE",
     );
-    let ready = within!(tx, c => sqlx::query_scalar(text).bind(ids).fetch_all(c).await);
-    Ok(Ids(ready.doing("reading which findings are ready")?))
+    let ready = within!(tx, c => sqlx::query_scalar(sql).bind(ids).fetch_all(c).await);
+    Ok(Ids(ready.sql_context("locking ready findings")?))
 }
 
-/// Claims up to `limit` queued attempts, best priority first, whose step is among `steps`: each gets a lease and its
-/// repository's repair epoch, raised, in the same transaction (without a repository: one of its own, which rises
-/// with each claim). One whose repository is gone ends stale instead.
+/// Claims up to `limit` queued attempts whose step is in `steps`, highest priority first. In one
+/// transaction, each gets a lease and its repository's incremented repair epoch. An attempt without
+/// a repository has its own epoch, incremented on each claim. An attempt whose repository no longer
+/// exists ends as stale instead.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn claim(
     db: &Database,
     worker: &str,
@@ -182,23 +188,25 @@ pub async fn claim(
     lease: Millis,
     steps: &[&str],
 ) -> Result<Vec<Attempt>> {
-    let steps = Words(steps.iter().map(|&step| step.to_owned()).collect());
-    if !anything_queued(db, &steps).await? {
+    let steps = Strings(steps.iter().map(|&step| step.to_owned()).collect());
+    if !has_queued(db, &steps).await? {
         return Ok(Vec::new());
     }
     retrying!(try_claim(db, worker, limit, lease, &steps).await)
 }
 
-/// Workers look every few seconds, and mostly there is nothing: that costs no transaction and no write lock.
-async fn anything_queued(db: &Database, steps: &Words) -> Result<bool> {
-    let text = db.engine().text(
+/// Read-only check that avoids a transaction and a write lock. Workers poll every few seconds, and
+/// the queue is usually empty.
+async fn has_queued(db: &Database, steps: &Strings) -> Result<bool> {
+    let sql = db.engine().sql(
         "/* attempts::anything_queued, sqlite */ SELECT EXISTS (SELECT 1 FROM attempts \
           WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)))",
-        // The first one, by the index: asked for any, a planner that believes in many reads past all that have ended.
+        // Fetches the first row by index. With `EXISTS`, a planner that expects many matches scans
+        // past all finished attempts.
         "/* attempts::anything_queued, postgres */ SELECT (SELECT id FROM attempts \
           WHERE state = 'queued' AND step = ANY($1) ORDER BY priority DESC, id LIMIT 1) IS NOT NULL",
     );
-    on!(db, p => sqlx::query_scalar(text).bind(steps).fetch_one(p).await).doing("looking for queued attempts")
+    on!(db, p => sqlx::query_scalar(sql).bind(steps).fetch_one(p).await).sql_context("checking for queued attempts")
 }
 
 async fn try_claim(
@@ -206,42 +214,43 @@ async fn try_claim(
     worker: &str,
     limit: i64,
     lease: Millis,
-    steps: &Words,
+    steps: &Strings,
 ) -> Result<Vec<Attempt>> {
-    let doing = "claiming attempts";
+    let context = "claiming attempts";
     let mut tx = Tx::begin(db).await?;
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* attempts::choose, sqlite */ SELECT id, step FROM attempts \
           WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)) \
           ORDER BY priority DESC, id LIMIT $2",
         "/* attempts::choose, postgres */ SELECT id, step FROM attempts WHERE state = 'queued' AND step = ANY($1) \
           ORDER BY priority DESC, id LIMIT $2 FOR UPDATE SKIP LOCKED",
     );
-    let chosen: Vec<(i64, String)> = within!(&mut tx, c => sqlx::query_as(text)
+    let selected: Vec<(i64, String)> = within!(&mut tx, c => sqlx::query_as(sql)
         .bind(steps).bind(limit).fetch_all(c).await)
-    .doing(doing)?;
-    if chosen.is_empty() {
+    .sql_context(context)?;
+    if selected.is_empty() {
         return Ok(Vec::new());
     }
-    let purges = chosen.iter().filter(|(_, step)| step == Step::Purge.as_str()).map(|(id, _)| *id);
+    let purges = selected.iter().filter(|(_, step)| step == Step::Purge.as_str()).map(|(id, _)| *id);
     let purges = Ids(purges.collect());
-    let chosen = Ids(chosen.into_iter().map(|(id, _)| id).collect());
-    raise_epochs(&mut tx, &chosen).await?;
-    raise_tombstones(&mut tx, &purges).await?;
-    let rows = take(&mut tx, &chosen, worker, lease).await?;
-    let mut claimed: Vec<Attempt> = rows::all(rows)?;
+    let selected = Ids(selected.into_iter().map(|(id, _)| id).collect());
+    increment_epochs(&mut tx, &selected).await?;
+    increment_tombstone_epochs(&mut tx, &purges).await?;
+    let rows = assign_to_worker(&mut tx, &selected, worker, lease).await?;
+    let mut claimed: Vec<Attempt> = rows::convert_all(rows)?;
     let locking = claimed.iter().filter(|one| one.plan.write_lock).map(|one| one.id.0);
-    write_lock::take(&mut tx, &Ids(locking.collect()), lease).await?;
-    let gone = Ids(chosen.0.into_iter().filter(|id| claimed.iter().all(|one| one.id.0 != *id)).collect());
-    ending::end_vanished(&mut tx, &gone).await?;
+    write_lock::acquire(&mut tx, &Ids(locking.collect()), lease).await?;
+    let vanished = Ids(selected.0.into_iter().filter(|id| claimed.iter().all(|one| one.id.0 != *id)).collect());
+    completion::finish_vanished(&mut tx, &vanished).await?;
     tx.commit().await?;
     claimed.sort_by_key(|attempt| (Reverse(attempt.priority), attempt.id));
     Ok(claimed)
 }
 
-/// Raises the repair epoch of the repositories that these attempts are about: no two attempts are about one.
-async fn raise_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
-    let text = tx.engine().text(
+/// Increments the repair epoch of each attempt's repository. A repository has at most one live
+/// attempt.
+async fn increment_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
+    let sql = tx.engine().sql(
         "/* attempts::raise_epochs, sqlite */ UPDATE repositories SET repair_epoch = repair_epoch + 1 \
           WHERE id IN (SELECT a.repository_id FROM attempts a JOIN repositories p ON p.id = a.repository_id \
                         WHERE a.id IN (SELECT value FROM json_each($1)) \
@@ -250,16 +259,17 @@ async fn raise_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
           WHERE id = ANY (ARRAY(SELECT a.repository_id FROM attempts a JOIN repositories p ON p.id = a.repository_id \
                                  WHERE a.id = ANY($1) AND (a.step = 'purge' OR p.removed_at IS NULL)))",
     );
-    within!(tx, c => sqlx::query(text).bind(attempts).execute(c).await.map(drop))
-        .doing("raising repair epochs")
+    within!(tx, c => sqlx::query(sql).bind(attempts).execute(c).await.map(drop))
+        .sql_context("incrementing repair epochs")
 }
 
-/// What is left on disks of repositories that are gone is purged under epochs that go on rising. Most claims purge nothing.
-async fn raise_tombstones(tx: &mut Tx, purges: &Ids) -> Result<()> {
+/// Increments the repair epoch in tombstones, so that purges of deleted repositories are also
+/// fenced. `purges` is usually empty.
+async fn increment_tombstone_epochs(tx: &mut Tx, purges: &Ids) -> Result<()> {
     if purges.0.is_empty() {
         return Ok(());
     }
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* attempts::raise_tombstones, sqlite */ UPDATE tombstones SET repair_epoch = repair_epoch + 1 \
           WHERE repository_id IN (SELECT repository_id FROM attempts \
                   WHERE id IN (SELECT value FROM json_each($1)) AND step = 'purge')",
@@ -267,13 +277,13 @@ async fn raise_tombstones(tx: &mut Tx, purges: &Ids) -> Result<()> {
           WHERE repository_id = ANY (ARRAY(SELECT repository_id FROM attempts \
                   WHERE id = ANY($1) AND step = 'purge'))",
     );
-    within!(tx, c => sqlx::query(text).bind(purges).execute(c).await.map(drop))
-        .doing("raising repair epochs of repositories that are gone")
+    within!(tx, c => sqlx::query(sql).bind(purges).execute(c).await.map(drop))
+        .sql_context("incrementing tombstone repair epochs")
 }
 
-/// Makes the chosen attempts this worker's, where their repository is there.
-async fn take(tx: &mut Tx, chosen: &Ids, worker: &str, lease: Millis) -> Result<Vec<AttemptRow>> {
-    let text = tx.engine().text(
+/// Assigns the attempts to `worker`, except those whose repository no longer exists.
+async fn assign_to_worker(tx: &mut Tx, selected: &Ids, worker: &str, lease: Millis) -> Result<Vec<AttemptRow>> {
+    let sql = tx.engine().sql(
         "/* attempts::claim, sqlite */ UPDATE attempts SET state = 'running', worker = $2, \
            epoch = COALESCE((SELECT p.repair_epoch FROM repositories p WHERE p.id = attempts.repository_id), \
                             (SELECT t.repair_epoch FROM tombstones t WHERE t.repository_id = attempts.repository_id), \
@@ -287,7 +297,8 @@ async fn take(tx: &mut Tx, chosen: &Ids, worker: &str, lease: Millis) -> Result<
                             WHERE t.repository_id = attempts.repository_id))) \
          RETURNING id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker, \
                    lease_until, queued_at, started_at, progress",
-        // By the ids: the index of what is queued also has all that was since the last vacuum.
+        // Forces a lookup by ID: the index of queued attempts also contains every dead entry since
+        // the last vacuum.
         "/* attempts::claim, postgres */ UPDATE attempts SET state = 'running', worker = $2, \
            epoch = COALESCE((SELECT p.repair_epoch FROM repositories p WHERE p.id = attempts.repository_id), \
                             (SELECT t.repair_epoch FROM tombstones t WHERE t.repository_id = attempts.repository_id), \
@@ -302,15 +313,15 @@ async fn take(tx: &mut Tx, chosen: &Ids, worker: &str, lease: Millis) -> Result<
          RETURNING id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker, \
                    lease_until, queued_at, started_at, progress",
     );
-    within!(tx, c => sqlx::query_as(text).bind(chosen).bind(worker).bind(lease).fetch_all(c).await)
-        .doing("claiming attempts")
+    within!(tx, c => sqlx::query_as(sql).bind(selected).bind(worker).bind(lease).fetch_all(c).await)
+        .sql_context("claiming attempts")
 }
 
-/// Renews the lease and says what is being done; `false`: it is not this worker's any more. A lease that ran out
-/// is not renewed, whether or not somebody has noticed.
+/// Renews the lease and records progress. Returns `false` if the worker no longer owns the attempt.
+/// An expired lease is never renewed, even if it has not been reaped yet.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn renew(
     db: &Database,
     id: AttemptId,
@@ -324,43 +335,43 @@ pub async fn renew(
           WHERE id = $1 AND epoch = $2 AND state = 'running' AND lease_until >= (SELECT now FROM clock)",
     )
     .bind(id).bind(epoch).bind(lease).bind(progress)
-    .execute(p).await.map(|done| done.rows_affected()))
-    .doing("renewing an attempt's lease")?;
+    .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("renewing an attempt's lease")?;
     Ok(renewed == 1)
 }
 
-/// Whether the attempt is still running under this epoch with a lease that holds.
+/// Returns whether the attempt is running under `epoch` with an unexpired lease.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn holds(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+/// Fails on a database error.
+pub async fn is_lease_valid(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
     on!(db, p => sqlx::query_scalar(
         "/* attempts::holds */ SELECT EXISTS (SELECT 1 FROM attempts WHERE id = $1 AND epoch = $2 \
             AND state = 'running' AND lease_until >= (SELECT now FROM clock))",
     )
     .bind(id).bind(epoch).fetch_one(p).await)
-    .doing("looking whether an attempt's lease holds")
+    .sql_context("checking an attempt's lease")
 }
 
-/// Gives a running attempt back to the queue under the same number, and its repository to whoever pushes.
+/// Requeues a running attempt under the same attempt number and releases its write lock.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn hand_back(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
-    retrying!(try_hand_back(db, id, epoch).await)
+/// Fails on a database error.
+pub async fn requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+    retrying!(try_requeue(db, id, epoch).await)
 }
 
-async fn try_hand_back(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+async fn try_requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
-    let given = within!(&mut tx, c => sqlx::query(
+    let requeued = within!(&mut tx, c => sqlx::query(
         "/* attempts::hand_back */ UPDATE attempts SET state = 'queued', worker = NULL, \
            epoch = CASE WHEN repository_id IS NULL THEN epoch ELSE 0 END, \
            lease_until = NULL, started_at = NULL, progress = NULL \
           WHERE id = $1 AND epoch = $2 AND state = 'running'",
     )
-    .bind(id).bind(epoch).execute(c).await.map(|done| done.rows_affected()))
-    .doing("handing back an attempt")?;
-    if given != 1 {
+    .bind(id).bind(epoch).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("requeueing an attempt")?;
+    if requeued != 1 {
         return Ok(false);
     }
     write_lock::release(&mut tx, &Ids(vec![id.0])).await?;

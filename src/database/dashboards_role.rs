@@ -1,15 +1,15 @@
-//! The role that dashboards log in as on PostgreSQL: made and mended by `trued migrate`, as the goals' is.
+//! The PostgreSQL role for dashboards. `trued migrate` creates and updates it, like the goals role.
 //!
-//! It may read the published views, which run with their owner's rights, and no table behind
-//! them. It has no password until a person gives it one: nothing here knows a secret of theirs.
-//! A panel that asks too much is ended, and panels never take all connections.
+//! The role can read the published views, which run with their owner's privileges, but not the
+//! underlying tables. It has no password until an operator sets one. A statement timeout and a
+//! connection limit protect the database from expensive panels.
 
-use super::goals_role::{Standing, carry_out, said};
+use super::goals_role::{RoleStatus, execute_statements, error_message};
 use super::{Database, Pools, Result};
 use crate::model::published::DASHBOARDS;
 
-/// The statements, written by the server itself so that names are quoted as it quotes them. Those that must not fail
-/// say so.
+/// Generates the setup statements on the server, so that identifiers are quoted correctly. The
+/// first column marks statements that must succeed.
 const STATEMENTS: &str = "/* dashboards_role::statements, postgres */ \
     WITH me AS (SELECT 'trued_dashboards_' || oid AS role, datname::text AS base, current_schema()::text AS place \
                   FROM pg_database WHERE datname = current_database()), \
@@ -26,29 +26,29 @@ const STATEMENTS: &str = "/* dashboards_role::statements, postgres */ \
       UNION ALL SELECT 5, TRUE, format('GRANT SELECT ON %I.%I TO %I', place, relname, role) FROM me, published \
     ) AS s (step, must, statement) ORDER BY step, statement";
 
-/// Makes the role or mends what it may read; its password stays.
+/// Creates the role or resets its privileges. Leaves its password unchanged.
 ///
 /// # Errors
-/// When the engine fails otherwise than by refusing.
-pub async fn mend(db: &Database) -> Result<Standing> {
-    let Pools::Postgres(server) = db.pools() else { return Ok(Standing::Embedded) };
+/// Fails on a database error other than a rejected statement.
+pub async fn ensure(db: &Database) -> Result<RoleStatus> {
+    let Pools::Postgres(server) = db.pools() else { return Ok(RoleStatus::Unsupported) };
     let pool = server.pool();
-    Ok(match give(&pool).await {
-        Ok(role) => Standing::Ready { role, remains: Vec::new() },
-        Err(error) => Standing::Refused { why: said(&error) },
+    Ok(match grant_privileges(&pool).await {
+        Ok(role) => RoleStatus::Ready { role, extra_privileges: Vec::new() },
+        Err(error) => RoleStatus::Unavailable { reason: error_message(&error) },
     })
 }
 
-/// In one transaction; the role's name.
-async fn give(pool: &sqlx::PgPool) -> std::result::Result<String, sqlx::Error> {
+/// Applies the privileges in one transaction and returns the role name.
+async fn grant_privileges(pool: &sqlx::PgPool) -> std::result::Result<String, sqlx::Error> {
     let mut tx = pool.begin().await?;
-    // Two that mend at once wait for each other.
+    // Serializes concurrent callers.
     sqlx::query("/* dashboards_role::lock, postgres */ LOCK TABLE goals_role IN EXCLUSIVE MODE")
         .execute(&mut *tx)
         .await?;
     let views: Vec<String> = DASHBOARDS.iter().map(|name| (*name).to_owned()).collect();
     let statements: Vec<(bool, String)> = sqlx::query_as(STATEMENTS).bind(views).fetch_all(&mut *tx).await?;
-    carry_out(&mut tx, statements).await?;
+    execute_statements(&mut tx, statements).await?;
     let role = sqlx::query_scalar(
         "/* dashboards_role::name, postgres */ SELECT 'trued_dashboards_' || oid FROM pg_database \
           WHERE datname = current_database()",

@@ -1,12 +1,12 @@
-//! Draining: fileservers that are being emptied, and those that will never return.
+//! Evacuation of fileservers, including permanently lost ones.
 //!
-//! An evacuation is begun in one transaction with its proof, so that two of them never count on
-//! the same room. Who is lost is asked nothing any more: its replicas are forgotten row by row,
-//! each only while as many good ones as are wanted stand elsewhere, or its repository was removed, under the
-//! repository's lock.
+//! An evacuation starts in the same transaction as its capacity check, so two evacuations never
+//! rely on the same free space. A lost fileserver is never contacted again. Each of its replica
+//! rows is deleted under the repository lock, and only if enough healthy replicas exist elsewhere
+//! or the repository was removed.
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, DatabaseError, Doing, Result, fileservers, on, on_writer, repositories};
+use super::{Database, DatabaseError, SqlContext, Result, fileservers, on, on_writer, repositories};
 use crate::model::Millis;
 use crate::model::finding::Deferral;
 use crate::model::fleet::Health;
@@ -15,122 +15,125 @@ use sqlx::types::Json;
 
 mod lost;
 
-pub use lost::forget_lost;
+pub use lost::delete_lost_replicas;
 
-/// Repositories of lost fileservers that are looked at in one round.
-const LOOKED_AT: i64 = 2_000;
+/// Number of a fileserver's repositories processed per batch.
+const BATCH_SIZE: i64 = 2_000;
 
-/// More replicas than these are not read at each look: how many there are is kept with each change of them. Fewer are
-/// read, so that a drain never ends by a count that is wrong.
-const MANY: i64 = 10_000;
+/// Above this many replicas, drain progress uses the maintained counter. At or below it, rows are
+/// counted, so that a wrong counter cannot complete a drain.
+const EXACT_COUNT_LIMIT: i64 = 10_000;
 
-/// Sums over the repositories that would have too few countable copies.
+/// Totals over the repositories that an evacuation would leave under-replicated.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Sums {
-    /// How many.
+pub struct EvacuationTotals {
+    /// Number of repositories.
     pub repositories: i64,
-    /// The most copies that one of them wants.
-    pub wanted: i64,
-    /// Bytes of all copies that are to be made.
+    /// The highest replication factor among them.
+    pub max_replication_factor: i64,
+    /// Total size of all replicas to create, in bytes.
     pub bytes: i64,
-    /// Bytes of each once.
-    pub once: i64,
-    /// Bytes of the largest.
-    pub largest: i64,
-    /// Bytes that each leaving fileserver holds of them.
-    pub held: Vec<(FileserverId, i64)>,
+    /// Total size of one replica of each repository, in bytes.
+    pub unique_bytes: i64,
+    /// Size of the largest repository, in bytes.
+    pub largest_bytes: i64,
+    /// Bytes stored on each evacuating fileserver.
+    pub bytes_by_fileserver: Vec<(FileserverId, i64)>,
 }
 
-/// One fileserver that is being emptied.
+/// Progress of one fileserver's evacuation.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
 pub struct Drain {
-    /// The fileserver.
+    /// Fileserver ID.
     pub id: FileserverId,
-    /// Its name.
+    /// Fileserver name.
     pub name: String,
-    /// Its health.
+    /// Fileserver health.
     pub health: String,
-    /// Since when it is being emptied.
+    /// Start time of the evacuation.
     pub since: Millis,
-    /// Replicas it held then.
+    /// Number of replicas at the start.
     pub replicas: i64,
-    /// Replicas it held when it was last looked.
+    /// Number of replicas at the last check.
     pub left: i64,
-    /// Since when it is as many.
+    /// When that number last changed.
     pub moved_at: Millis,
-    /// When a person said that it will never return.
+    /// When an operator declared the fileserver lost.
     pub lost_at: Option<Millis>,
-    /// Git processes that ran there at its last status.
+    /// Running Git processes in its last status report.
     pub processes: i64,
-    /// When that status arrived.
+    /// Time of that report.
     pub seen_at: Option<Millis>,
-    /// Whether an attempt works on a repository that it holds.
+    /// Whether an attempt is running on a repository that it stores.
     pub working: bool,
 }
 
 impl Drain {
-    /// Nothing is left, that was noted, and a later status says that nothing runs. Nobody asks who is lost.
+    /// Whether the fileserver is empty, this has been recorded, and a later status report shows no
+    /// running processes. A lost fileserver needs no status report.
     #[must_use]
-    pub fn is_done(&self, left: i64) -> bool {
-        let empty = left == 0 && self.left == 0;
-        let quiet = self.health == Health::Online.as_str()
+    pub fn is_done(&self, remaining: i64) -> bool {
+        let empty = remaining == 0 && self.left == 0;
+        let idle = self.health == Health::Online.as_str()
             && self.processes == 0
             && self.seen_at.is_some_and(|seen| seen > self.moved_at);
-        empty && (quiet || self.lost_at.is_some())
+        empty && (idle || self.lost_at.is_some())
     }
 }
 
-/// Makes fileservers leave, if `decide` says that it can be: it is told every fileserver that leaves then, and
-/// the sums. Nobody else begins or ends an evacuation meanwhile. `write`: without it nothing is changed.
+/// Starts evacuating fileservers if `decide` approves. `decide` receives every fileserver that
+/// would then be leaving, and the capacity required. Concurrent evacuation changes are blocked
+/// meanwhile. Changes nothing unless `write` is set.
 ///
 /// # Errors
-/// When the engine fails. The inner error is what `decide` said.
+/// Fails on a database error. The inner error comes from `decide`.
 pub async fn evacuate<T, E>(
     db: &Database,
     ids: &[FileserverId],
     lost: bool,
     write: bool,
-    decide: impl FnOnce(&[FileserverId], &Sums) -> std::result::Result<T, E>,
+    decide: impl FnOnce(&[FileserverId], &EvacuationTotals) -> std::result::Result<T, E>,
 ) -> Result<std::result::Result<T, E>> {
-    let leaves =
+    let is_leaving =
         |id: &FileserverId, intent: &str| ids.contains(id) || matches!(intent, "evacuate" | "retire");
     let mut all = fileservers::all(db).await?;
-    all.retain(|one| leaves(&one.id, one.intent.as_str()));
-    let mut summed: Vec<FileserverId> = all.into_iter().map(|one| one.id).collect();
+    all.retain(|fileserver| is_leaving(&fileserver.id, fileserver.intent.as_str()));
+    let mut summed: Vec<FileserverId> = all.into_iter().map(|fileserver| fileserver.id).collect();
     summed.sort_unstable();
     let mut tx = Tx::begin(db).await?;
-    // All that full fileservers hold is read: were they locked meanwhile, nothing that is seen of any could be written.
-    let mut found = sums(&mut tx, &numbers(&summed)).await?;
+    // Sum before locking: this scans all replicas on these fileservers, and the lock would block
+    // status updates for the whole fleet.
+    let mut demand = compute_demand(&mut tx, &to_ids(&summed)).await?;
     let intents = lock(&mut tx).await?;
     let leaving: Vec<FileserverId> =
-        intents.into_iter().filter(|(id, intent)| leaves(id, intent)).map(|(id, _)| id).collect();
+        intents.into_iter().filter(|(id, intent)| is_leaving(id, intent)).map(|(id, _)| id).collect();
     if leaving != summed {
-        found = sums(&mut tx, &numbers(&leaving)).await?;
+        demand = compute_demand(&mut tx, &to_ids(&leaving)).await?;
     }
-    let decided = decide(&leaving, &found);
-    if decided.is_ok() && write {
-        begin(&mut tx, &numbers(ids), lost).await?;
+    let decision = decide(&leaving, &demand);
+    if decision.is_ok() && write {
+        begin(&mut tx, &to_ids(ids), lost).await?;
         tx.commit().await?;
     }
-    Ok(decided)
+    Ok(decision)
 }
 
-fn numbers(ids: &[FileserverId]) -> Ids {
+fn to_ids(ids: &[FileserverId]) -> Ids {
     Ids(ids.iter().map(|id| id.0).collect())
 }
 
-/// Every fileserver with its intent; nobody else who locks them decides until the end of the transaction.
+/// Locks all fileserver rows until the transaction ends and returns their intents.
 pub(super) async fn lock(tx: &mut Tx) -> Result<Vec<(FileserverId, String)>> {
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* drains::lock, sqlite */ SELECT id, intent FROM fileservers ORDER BY id",
         "/* drains::lock, postgres */ SELECT id, intent FROM fileservers ORDER BY id FOR NO KEY UPDATE",
     );
-    within!(tx, c => sqlx::query_as(text).fetch_all(c).await).doing("locking the fileservers")
+    within!(tx, c => sqlx::query_as(sql).fetch_all(c).await).sql_context("locking fileservers")
 }
 
-async fn sums(tx: &mut Tx, leaving: &Ids) -> Result<Sums> {
-    let doing = "summing what must find a place";
-    let text = tx.engine().text(
+async fn compute_demand(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> {
+    let context = "computing the capacity needed for an evacuation";
+    let sql = tx.engine().sql(
         "/* drains::sums, sqlite */ SELECT count(*), COALESCE(max(wanted), 0), COALESCE(sum(missing * bytes), 0), \
                 COALESCE(sum(bytes), 0), COALESCE(max(bytes), 0) \
            FROM (SELECT p.wanted, p.bytes, p.wanted - (SELECT count(*) FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
@@ -151,21 +154,21 @@ async fn sums(tx: &mut Tx, leaving: &Ids) -> Result<Sums> {
                                     AND state IN ('live', 'leaving'))) AS short \
           WHERE missing > 0",
     );
-    let (repositories, wanted, bytes, once, largest) =
-        within!(&mut *tx, c => sqlx::query_as::<_, (i64, i64, i64, i64, i64)>(text).bind(leaving).fetch_one(c).await)
-            .doing(doing)?;
-    let text = tx.engine().text(
+    let (repositories, max_replication_factor, bytes, unique_bytes, largest_bytes) =
+        within!(&mut *tx, c => sqlx::query_as::<_, (i64, i64, i64, i64, i64)>(sql).bind(leaving).fetch_one(c).await)
+            .sql_context(context)?;
+    let sql = tx.engine().sql(
         "/* drains::held, sqlite */ SELECT r.fileserver_id, COALESCE(sum(r.bytes), 0) FROM replicas r \
           WHERE r.fileserver_id IN (SELECT value FROM json_each($1)) AND r.state IN ('live', 'leaving') GROUP BY r.fileserver_id",
         "/* drains::held, postgres */ SELECT r.fileserver_id, CAST(COALESCE(sum(r.bytes), 0) AS BIGINT) FROM replicas r \
           WHERE r.fileserver_id = ANY($1) AND r.state IN ('live', 'leaving') GROUP BY r.fileserver_id",
     );
-    let held = within!(tx, c => sqlx::query_as(text).bind(leaving).fetch_all(c).await).doing(doing)?;
-    Ok(Sums { repositories, wanted, bytes, once, largest, held })
+    let bytes_by_fileserver = within!(tx, c => sqlx::query_as(sql).bind(leaving).fetch_all(c).await).sql_context(context)?;
+    Ok(EvacuationTotals { repositories, max_replication_factor, bytes, unique_bytes, largest_bytes, bytes_by_fileserver })
 }
 
 async fn begin(tx: &mut Tx, ids: &Ids, lost: bool) -> Result<()> {
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* drains::begin, sqlite */ UPDATE fileservers SET intent = 'evacuate', counts = FALSE, \
            lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END, \
            drain_since = (SELECT now FROM clock), drain_moved_at = (SELECT now FROM clock), \
@@ -179,16 +182,17 @@ async fn begin(tx: &mut Tx, ids: &Ids, lost: bool) -> Result<()> {
            drain_left = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id) \
           WHERE id = ANY($1)",
     );
-    within!(tx, c => sqlx::query(text).bind(ids).bind(lost).execute(c).await.map(drop))
-        .doing("beginning to empty fileservers")
+    within!(tx, c => sqlx::query(sql).bind(ids).bind(lost).execute(c).await.map(drop))
+        .sql_context("starting an evacuation")
 }
 
-/// All that are being emptied.
+/// Returns all evacuations in progress.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<Drain>> {
-    // CROSS JOIN has SQLite begin with the few attempts, and not with all that a fileserver holds.
+    // CROSS JOIN makes SQLite start from the few attempts instead of the fileserver's many
+    // replicas.
     on!(db, p => sqlx::query_as(
         "/* drains::all */ SELECT f.id, f.name, f.health, f.drain_since AS since, COALESCE(f.drain_replicas, 0) AS replicas, \
                 COALESCE(f.drain_left, 0) AS \"left\", COALESCE(f.drain_moved_at, f.drain_since) AS moved_at, f.lost_at, \
@@ -198,20 +202,20 @@ pub async fn all(db: &Database) -> Result<Vec<Drain>> {
            FROM fileservers f WHERE f.intent = 'evacuate' AND f.drain_since IS NOT NULL ORDER BY f.name",
     )
     .fetch_all(p).await)
-    .doing("reading which fileservers are being emptied")
+    .sql_context("reading evacuations")
 }
 
-/// Looks how many are left on each, and notes since when it is as many. A drain that was begun by another version gets
-/// its beginning here. Returns how many changed.
+/// Updates each evacuation's remaining replica count and the time it last changed. Also sets the
+/// start time of evacuations begun by another version. Returns the number of rows changed.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn note(db: &Database) -> Result<u64> {
+/// Fails on a database error.
+pub async fn record_progress(db: &Database) -> Result<u64> {
     if !on!(db, p => sqlx::query_scalar::<_, bool>(
         "/* drains::any */ SELECT EXISTS (SELECT 1 FROM fileservers WHERE intent = 'evacuate')",
     )
     .fetch_one(p).await)
-    .doing("looking for fileservers that are being emptied")?
+    .sql_context("checking for evacuations")?
     {
         return Ok(0);
     }
@@ -224,78 +228,79 @@ pub async fn note(db: &Database) -> Result<u64> {
                  WHERE f.intent = 'evacuate') AS c \
          WHERE fileservers.id = c.id AND fileservers.drain_left IS DISTINCT FROM c.held",
     )
-    .bind(MANY).execute(p).await.map(|done| done.rows_affected()))
-    .doing("noting what is left on fileservers that are being emptied")
+    .bind(EXACT_COUNT_LIMIT).execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("recording evacuation progress")
 }
 
-/// What one fileserver holds now: replicas and their bytes.
+/// Returns the number and total size in bytes of a fileserver's replicas.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn held(db: &Database, id: FileserverId) -> Result<(i64, i64)> {
+/// Fails on a database error.
+pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<(i64, i64)> {
     on!(db, p => sqlx::query_as(
         "/* drains::holds */ SELECT count(*), CAST(COALESCE(sum(bytes), 0) AS BIGINT) FROM replicas WHERE fileserver_id = $1",
     )
     .bind(id).fetch_one(p).await)
-    .doing("counting what a fileserver holds")
+    .sql_context("counting a fileserver's replicas")
 }
 
-/// How many replicas a fileserver holds, where they are too many to be read at each look.
+/// Returns a fileserver's replica counter if it exceeds the threshold for exact counting.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn many(db: &Database, id: FileserverId) -> Result<Option<i64>> {
+/// Fails on a database error.
+pub async fn approximate_replica_count(db: &Database, id: FileserverId) -> Result<Option<i64>> {
     on!(db, p => sqlx::query_scalar("/* drains::many */ SELECT value FROM counters WHERE name = $1 AND value > $2")
-        .bind(format!("replicas@{id}")).bind(MANY).fetch_optional(p).await)
-    .doing("looking how much a fileserver holds")
+        .bind(format!("replicas@{id}")).bind(EXACT_COUNT_LIMIT).fetch_optional(p).await)
+    .sql_context("reading a fileserver's replica counter")
 }
 
-/// The next repositories that a fileserver holds, in the order of their numbers.
-async fn held_page(db: &Database, id: FileserverId, after: RepositoryId) -> Result<Vec<RepositoryId>> {
+/// Returns the next batch of repositories on a fileserver, ordered by ID.
+async fn repositories_page(db: &Database, id: FileserverId, after: RepositoryId) -> Result<Vec<RepositoryId>> {
     on!(db, p => sqlx::query_scalar(
         "/* drains::held_page */ SELECT repository_id FROM replicas WHERE fileserver_id = $1 AND repository_id > $2 \
           ORDER BY repository_id LIMIT $3",
     )
-    .bind(id).bind(after).bind(LOOKED_AT).fetch_all(p).await)
-    .doing("reading what a fileserver holds")
+    .bind(id).bind(after).bind(BATCH_SIZE).fetch_all(p).await)
+    .sql_context("listing a fileserver's repositories")
 }
 
-/// Copies of removed repositories that a fileserver holds: they go when their retention is over.
+/// Counts a fileserver's replicas of removed repositories. They are purged when the retention
+/// period ends.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn removed(db: &Database, id: FileserverId) -> Result<i64> {
-    // The first condition is that of an index, which holds few.
+/// Fails on a database error.
+pub async fn count_removed(db: &Database, id: FileserverId) -> Result<i64> {
+    // The first condition matches a small partial index.
     on!(db, p => sqlx::query_scalar(
         "/* drains::removed */ SELECT count(*) FROM replicas r JOIN repositories p ON p.id = r.repository_id \
           WHERE r.state IN ('leaving', 'removing') AND r.fileserver_id = $1 AND r.state = 'removing' \
             AND p.removed_at IS NOT NULL",
     )
     .bind(id).fetch_one(p).await)
-    .doing("counting copies of removed repositories")
+    .sql_context("counting replicas of removed repositories")
 }
 
-/// Accepts that a fileserver came back with an empty root: what it held is marked as damaged, in batches, and
-/// only then is the new root taken for its own; so every copy is made anew, and none is read or counted before.
-/// Broken off, it is simply asked for again. Returns how many replicas were marked.
+/// Confirms that a fileserver returned with an empty storage root. Marks its replicas as corrupt in
+/// batches and only then adopts the new root, so that none is read or counted before it is rebuilt.
+/// Safe to repeat after an interruption. Returns the number of replicas marked.
 ///
 /// # Errors
-/// When its root is not another one, or the engine fails.
+/// Fails if the storage root has not changed, or on a database error.
 pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
     let empty: Option<Option<Millis>> = on!(db, p => sqlx::query_scalar(
         "/* drains::empty_since */ SELECT empty_since FROM fileservers WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
-    .doing("looking at a fileserver's root")?;
+    .sql_context("checking a fileserver's storage root")?;
     if empty.flatten().is_none() {
-        return Err(DatabaseError::Refused("its root is the one that held its replicas".to_owned()));
+        return Err(DatabaseError::Rejected("its storage root has not changed".to_owned()));
     }
     let (mut marked, mut after) = (0, RepositoryId(0));
     loop {
-        let ids = held_page(db, id, after).await?;
+        let ids = repositories_page(db, id, after).await?;
         let Some(last) = ids.last().copied() else { break };
         let page = Ids(ids.iter().map(|id| id.0).collect());
-        marked += retrying!(try_mark(db, id, &page).await)?;
+        marked += retrying!(try_invalidate(db, id, &page).await)?;
         after = last;
     }
     on_writer!(db, p => sqlx::query(
@@ -303,15 +308,15 @@ pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
           WHERE id = $1 AND empty_since IS NOT NULL AND seen_root_id IS NOT NULL",
     )
     .bind(id).execute(p).await.map(drop))
-    .doing("accepting a fileserver's new root")?;
+    .sql_context("accepting a fileserver's new storage root")?;
     Ok(marked)
 }
 
-/// Copies of removed repositories too: nothing can be brought back from them.
-async fn try_mark(db: &Database, id: FileserverId, page: &Ids) -> Result<u64> {
+/// Also marks replicas of removed repositories, which can no longer be used for an undelete.
+async fn try_invalidate(db: &Database, id: FileserverId, page: &Ids) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
     repositories::lock_all(&mut tx, page).await?;
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* drains::mark, sqlite */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
            out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
           WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2)) AND state <> 'creating'",
@@ -320,36 +325,36 @@ async fn try_mark(db: &Database, id: FileserverId, page: &Ids) -> Result<u64> {
           WHERE fileserver_id = $1 AND repository_id = ANY($2) AND state <> 'creating'",
     );
     let marked =
-        within!(&mut tx, c => sqlx::query(text).bind(id).bind(page).execute(c).await.map(|done| done.rows_affected()))
-            .doing("marking what a fileserver held")?;
+        within!(&mut tx, c => sqlx::query(sql).bind(id).bind(page).execute(c).await.map(|result| result.rows_affected()))
+            .sql_context("invalidating a fileserver's replicas")?;
     tx.commit().await?;
     Ok(marked)
 }
 
-/// One finding about a repository that a fileserver holds, which does not start, or whose attempts fail.
+/// A finding that blocks an evacuation because its repair cannot start or keeps failing.
 #[derive(Debug, Clone, PartialEq)]
-pub struct Blocking {
-    /// The repository's name.
+pub struct DrainBlocker {
+    /// Repository name.
     pub repository: String,
-    /// The goal.
+    /// Goal name.
     pub goal: String,
     /// The finding's state.
     pub state: String,
-    /// Why it waits.
+    /// Why the finding is deferred.
     pub deferral: Option<Deferral>,
-    /// Where its attempts fail: what the last one said, empty if that is not kept any more.
+    /// The last failure message if attempts are failing; empty if it has been pruned.
     pub failure: Option<String>,
 }
 
-type BlockingRow = (String, String, String, Option<Json<Deferral>>, Option<String>);
+type DrainBlockerRow = (String, String, String, Option<Json<Deferral>>, Option<String>);
 
-/// Findings that wait for something or whose attempts fail, about repositories that a fileserver holds; those that need a
-/// person first.
+/// Returns deferred or failing findings for the repositories on a fileserver. Findings that need an
+/// operator come first.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn blockers(db: &Database, id: FileserverId, limit: i64) -> Result<Vec<Blocking>> {
-    let rows: Vec<BlockingRow> = on!(db, p => sqlx::query_as(
+/// Fails on a database error.
+pub async fn blockers(db: &Database, id: FileserverId, limit: i64) -> Result<Vec<DrainBlocker>> {
+    let rows: Vec<DrainBlockerRow> = on!(db, p => sqlx::query_as(
         "/* drains::blockers */ SELECT p.name, f.goal, f.state, f.deferral, \
                 CASE WHEN f.tries > 0 AND f.repaired_at IS NULL THEN \
                   COALESCE((SELECT h.message FROM attempt_history h WHERE h.finding_id = f.id AND h.outcome = 'failed' \
@@ -362,10 +367,10 @@ pub async fn blockers(db: &Database, id: FileserverId, limit: i64) -> Result<Vec
                    f.id LIMIT $2",
     )
     .bind(id).bind(limit).fetch_all(p).await)
-    .doing("reading what is in the way of emptying a fileserver")?;
-    let blocking = |(repository, goal, state, deferral, failure): BlockingRow| {
-        let deferral = deferral.map(|one| one.0);
-        Blocking { repository, goal, state, deferral, failure }
+    .sql_context("reading evacuation blockers")?;
+    let to_blocker = |(repository, goal, state, deferral, failure): DrainBlockerRow| {
+        let deferral = deferral.map(|json| json.0);
+        DrainBlocker { repository, goal, state, deferral, failure }
     };
-    Ok(rows.into_iter().map(blocking).collect())
+    Ok(rows.into_iter().map(to_blocker).collect())
 }

@@ -1,38 +1,38 @@
-//! The history of evaluations: when, how long, how many, what changed.
-use super::{Database, Doing, Result, on};
+//! Evaluation history: timing, row counts and changes to findings.
+use super::{Database, SqlContext, Result, on};
 use crate::model::Millis;
 use serde::{Deserialize, Serialize};
 
-/// One evaluation that ended.
+/// A finished or failed evaluation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, sqlx::FromRow, utoipa::ToSchema)]
 pub struct EvaluationRow {
-    /// Its number.
+    /// Evaluation ID.
     pub id: i64,
-    /// When it began.
-    pub began_at: Millis,
-    /// How long it took.
-    pub took_ms: Millis,
-    /// Rows that it returned.
+    /// Start time.
+    pub started_at: Millis,
+    /// Duration in milliseconds.
+    pub duration_ms: Millis,
+    /// Number of rows returned.
     pub findings: i64,
-    /// New subjects.
+    /// Number of findings opened.
     pub opened: i64,
-    /// Subjects that it no longer returned.
+    /// Number of findings closed.
     pub closed: i64,
-    /// Subjects returned with other values.
+    /// Number of findings updated.
     pub changed: i64,
-    /// Why it did not finish; then it changed nothing.
+    /// The error, if the evaluation failed. A failed evaluation changes no findings.
     pub error: Option<String>,
 }
 
-/// Evaluations of a goal before one, latest first, at most `limit`.
+/// Returns up to `limit` evaluations of a goal with IDs below `before`, newest first.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn history(db: &Database, goal: &str, before: i64, limit: i64) -> Result<Vec<EvaluationRow>> {
     on!(db, p => sqlx::query_as(
         "/* evaluations::history */ SELECT id, began_at, took_ms, findings, opened, closed, changed, error \
            FROM evaluations WHERE goal = $1 AND id < $2 ORDER BY id DESC LIMIT $3",
     )
     .bind(goal).bind(before).bind(limit).fetch_all(p).await)
-    .doing("reading the evaluations of a goal")
+    .sql_context("reading a goal's evaluations")
 }

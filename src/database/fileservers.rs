@@ -1,23 +1,22 @@
 //! Fileservers and racks.
 //!
-//! A fileserver's change of health or intent is one update of one row: no replica is
-//! rewritten. What people want (`intent`) and what was seen (`health`, `counts`) are
-//! written by different functions and never by one.
+//! A change of health or intent updates one row and never rewrites replicas. Desired state
+//! (`intent`) and observed state (`health`, `counts`) are written by separate functions.
 use super::rows::{self, FileserverRow};
 use super::transaction::{Tx, within};
 use super::values::Ids;
-use super::{Database, DatabaseError, Doing, Result, on, on_writer, parts};
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer, components};
 use crate::model::Millis;
 use crate::model::fleet::{Fileserver, Health, Intent};
-use crate::model::grant::Part;
+use crate::model::grant::Component;
 use crate::model::id::FileserverId;
-use crate::model::wire::Status;
+use crate::model::wire::AgentStatus;
 use sqlx::types::Json;
 
-/// All of them, by name; a few hundred rows.
+/// Returns all fileservers, ordered by name. There are at most a few hundred.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
     let rows: Vec<FileserverRow> = on!(db, p => sqlx::query_as(
         "/* fileservers::all */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
@@ -27,16 +26,16 @@ pub async fn all(db: &Database) -> Result<Vec<Fileserver>> {
            FROM fileservers f JOIN racks r ON r.id = f.rack_id ORDER BY f.name",
     )
     .fetch_all(p).await)
-    .doing("reading the fileservers")?;
-    rows::all(rows)
+    .sql_context("reading fileservers")?;
+    rows::convert_all(rows)
 }
 
-/// Those of these that there are, in no order.
+/// Returns the fileservers with these IDs in no particular order, omitting unknown IDs.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserver>> {
-    let text = db.engine().text(
+    let sql = db.engine().sql(
         "/* fileservers::by_ids, sqlite */ SELECT f.id, f.name, f.rack_id, r.name AS rack, f.url, f.intent, f.health, \
                 f.health_since, f.offline_ms, f.counts, f.empty_since, f.compared_start_id, f.start_id, f.root_id, f.root, \
                 f.capacity, f.disk_used, f.disk_free, f.load, f.processes, f.long_reads, f.weight, f.agent_version, \
@@ -50,43 +49,43 @@ pub async fn by_ids(db: &Database, ids: &[FileserverId]) -> Result<Vec<Fileserve
     );
     let ids = Ids(ids.iter().map(|id| id.0).collect());
     let rows: Vec<FileserverRow> =
-        on!(db, p => sqlx::query_as(text).bind(&ids).fetch_all(p).await).doing("reading some fileservers")?;
-    rows::all(rows)
+        on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("reading fileservers by ID")?;
+    rows::convert_all(rows)
 }
 
-/// Adds a fileserver (its rack is made when it is new) with its agent's part, in one transaction.
-/// An existing one of the same name, rack and key is left, its URL is changed.
+/// Adds a fileserver, its agent component and, if new, its rack in one transaction. If it already
+/// exists with the same rack and key, only its URL is updated.
 ///
 /// # Errors
-/// When the name is taken by another rack or key, or the engine fails.
-pub async fn add(db: &Database, name: &str, rack: &str, url: &str, part: &Part) -> Result<FileserverId> {
+/// Fails if the name exists with another rack or key, or on a database error.
+pub async fn add(db: &Database, name: &str, rack: &str, url: &str, component: &Component) -> Result<FileserverId> {
     let mut tx = Tx::begin(db).await?;
-    let id = insert(&mut tx, name, rack, url, part).await?;
+    let id = insert(&mut tx, name, rack, url, component).await?;
     tx.commit().await?;
     Ok(id)
 }
 
-/// As [`add`], for a person who asks for an enrolment: that of an agent which never answered makes way, for its key may
-/// have been lost with the answer.
+/// Like [`add`], for an operator who requests credentials. Replaces the credentials of an agent
+/// that has never responded, because the earlier response with its key may have been lost.
 ///
 /// # Errors
-/// As [`add`].
-pub async fn enrol(db: &Database, name: &str, rack: &str, url: &str, part: &Part) -> Result<FileserverId> {
+/// See [`add`].
+pub async fn enroll(db: &Database, name: &str, rack: &str, url: &str, component: &Component) -> Result<FileserverId> {
     let mut tx = Tx::begin(db).await?;
-    parts::forget_unused(&mut tx, part).await?;
-    let id = insert(&mut tx, name, rack, url, part).await?;
+    components::delete_unused(&mut tx, component).await?;
+    let id = insert(&mut tx, name, rack, url, component).await?;
     tx.commit().await?;
     Ok(id)
 }
 
-async fn insert(tx: &mut Tx, name: &str, rack: &str, url: &str, part: &Part) -> Result<FileserverId> {
-    let doing = "adding a fileserver";
-    parts::insert(tx, part).await?;
+async fn insert(tx: &mut Tx, name: &str, rack: &str, url: &str, component: &Component) -> Result<FileserverId> {
+    let context = "adding a fileserver";
+    components::insert(tx, component).await?;
     within!(&mut *tx, c => sqlx::query(
         "/* fileservers::add_rack */ INSERT INTO racks (name) VALUES ($1) ON CONFLICT (name) DO NOTHING",
     )
     .bind(rack).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(&mut *tx, c => sqlx::query(
         "/* fileservers::add */ INSERT INTO fileservers (name, rack_id, url, health_since) \
          SELECT $1, r.id, $3, (SELECT now FROM clock) FROM racks r WHERE r.name = $2 \
@@ -94,55 +93,56 @@ async fn insert(tx: &mut Tx, name: &str, rack: &str, url: &str, part: &Part) -> 
           WHERE fileservers.rack_id = excluded.rack_id AND fileservers.url <> excluded.url",
     )
     .bind(name).bind(rack).bind(url).execute(c).await.map(drop))
-    .doing(doing)?;
-    let (id, found): (FileserverId, String) = within!(tx, c => sqlx::query_as(
+    .sql_context(context)?;
+    let (id, actual_rack): (FileserverId, String) = within!(tx, c => sqlx::query_as(
         "/* fileservers::added */ SELECT f.id, r.name FROM fileservers f JOIN racks r ON r.id = f.rack_id \
           WHERE f.name = $1",
     )
     .bind(name).fetch_one(c).await)
-    .doing(doing)?;
-    if found != rack {
-        return Err(DatabaseError::Refused(format!(
-            "fileserver {name} stands in rack {found}, not in {rack}"
+    .sql_context(context)?;
+    if actual_rack != rack {
+        return Err(DatabaseError::Rejected(format!(
+            "fileserver {name} is in rack {actual_rack}, not {rack}"
         )));
     }
     Ok(id)
 }
 
-/// Has a fileserver that answers now count, as if its inventory had been compared.
+/// Marks a reachable fileserver as online and countable without comparing its inventory.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn count(db: &Database, id: FileserverId) -> Result<()> {
+/// Fails on a database error.
+pub async fn mark_countable(db: &Database, id: FileserverId) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* fileservers::count */ UPDATE fileservers SET health = 'online', counts = TRUE, \
            health_since = (SELECT now FROM clock) WHERE id = $1",
     )
     .bind(id).execute(p).await.map(drop))
-    .doing("having a fileserver count")
+    .sql_context("marking a fileserver as countable")
 }
 
-/// Changes the address of a fileserver's agent.
+/// Changes the URL of a fileserver's agent.
 ///
 /// # Errors
-/// When there is no such fileserver, or the engine fails.
+/// Fails if the fileserver does not exist, or on a database error.
 pub async fn set_url(db: &Database, id: FileserverId, url: &str) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     let changed = within!(&mut tx, c => sqlx::query(
         "/* fileservers::set_url */ UPDATE fileservers SET url = $2 WHERE id = $1",
     )
-    .bind(id).bind(url).execute(c).await.map(|done| done.rows_affected()))
-    .doing("changing a fileserver's address")?;
-    there(id, changed)?;
+    .bind(id).bind(url).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("changing a fileserver's address")?;
+    ensure_found(id, changed)?;
     tx.commit().await
 }
 
-/// Writes the intent; `counts` follows it at once where it becomes false (evacuate, retire).
+/// Sets the intent. Evacuating or retiring also clears `counts` immediately.
 ///
 /// # Errors
-/// When there is no such fileserver, it is to retire and holds a replica, or the engine fails.
+/// Fails if the fileserver does not exist or would retire while it has replicas, or on a database
+/// error.
 pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Result<()> {
-    let doing = "changing a fileserver's intent";
+    let context = "changing a fileserver's intent";
     let mut tx = Tx::begin(db).await?;
     let changed = within!(&mut tx, c => sqlx::query(
         "/* fileservers::set_intent */ UPDATE fileservers SET intent = $2, \
@@ -153,37 +153,39 @@ pub async fn set_intent(db: &Database, id: FileserverId, intent: Intent) -> Resu
            drain_moved_at = CASE WHEN $2 = 'evacuate' THEN drain_moved_at END, \
            lost_at = CASE WHEN $2 = 'evacuate' THEN lost_at END WHERE id = $1",
     )
-    .bind(id).bind(intent.as_str()).execute(c).await.map(|done| done.rows_affected()))
-    .doing(doing)?;
-    there(id, changed)?;
+    .bind(id).bind(intent.as_str()).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
+    ensure_found(id, changed)?;
     if intent == Intent::Retire {
-        let holds: i64 = within!(&mut tx, c => sqlx::query_scalar(
+        let replica_count: i64 = within!(&mut tx, c => sqlx::query_scalar(
             "/* fileservers::holds */ SELECT count(*) FROM \
                (SELECT 1 AS one FROM replicas WHERE fileserver_id = $1 LIMIT 1) AS held",
         )
         .bind(id).fetch_one(c).await)
-        .doing(doing)?;
-        if holds > 0 {
-            return Err(DatabaseError::Refused(
-                "the fileserver still holds replicas: evacuate it before it retires".to_owned(),
+        .sql_context(context)?;
+        if replica_count > 0 {
+            return Err(DatabaseError::Rejected(
+                "the fileserver still has replicas; evacuate it before retiring it".to_owned(),
             ));
         }
     }
     tx.commit().await
 }
 
-fn there(id: FileserverId, rows: u64) -> Result<()> {
-    if rows == 1 { Ok(()) } else { Err(DatabaseError::Refused(format!("there is no fileserver {id}"))) }
+fn ensure_found(id: FileserverId, rows: u64) -> Result<()> {
+    if rows == 1 { Ok(()) } else { Err(DatabaseError::Rejected(format!("fileserver {id} does not exist"))) }
 }
 
-/// Writes what a status said (start, root, disk, load, versions, trouble, `seen_at`). One row.
+/// Records an agent's status report: start ID, root, disk usage, load, versions, problems and
+/// `seen_at`.
 ///
-/// The root is kept as `seen_root_id`: `root_id`, the one that held the replicas, follows when the inventory
-/// was compared ([`inventory_compared`]). Until then an agent on an empty disk cannot pass for the old one.
+/// The root is stored as `seen_root_id` and copied to `root_id` only by
+/// [`record_inventory_comparison`]. This prevents an agent on an empty disk from being mistaken for
+/// the one that stored the replicas.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn record_status(db: &Database, id: FileserverId, status: &Status, at: Millis) -> Result<()> {
+/// Fails on a database error.
+pub async fn record_status(db: &Database, id: FileserverId, status: &AgentStatus, at: Millis) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* fileservers::record_status */ UPDATE fileservers SET start_id = $2, seen_root_id = $3, capacity = $4, \
            disk_used = $5, disk_free = $6, load = $7, processes = $8, long_reads = $9, agent_version = $10, \
@@ -192,50 +194,50 @@ pub async fn record_status(db: &Database, id: FileserverId, status: &Status, at:
     )
     .bind(id).bind(&status.start_id).bind(&status.root_id).bind(status.capacity)
     .bind(status.disk_used).bind(status.disk_free).bind(status.load).bind(status.processes)
-    .bind(status.long_reads).bind(&status.agent_version).bind(&status.git_version).bind(&status.trouble)
+    .bind(status.long_reads).bind(&status.agent_version).bind(&status.git_version).bind(&status.self_test_error)
     .bind(at).bind(&status.root).bind(status.locks_removed).bind(status.whole_disk)
     .execute(p).await.map(drop))
-    .doing("recording a fileserver's status")
+    .sql_context("recording a fileserver's status")
 }
 
-/// What observation decided about one fileserver: one update of one row.
+/// The health assessment of one fileserver, stored as a single row update.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Verdict {
-    /// The fileserver.
+pub struct HealthAssessment {
+    /// Fileserver ID.
     pub id: FileserverId,
-    /// Its health.
+    /// Assessed health.
     pub health: Health,
-    /// Since when.
+    /// When the health last changed.
     pub health_since: Millis,
     /// Accumulated offline time.
     pub offline_ms: Millis,
-    /// Whether its replicas count.
+    /// Whether its replicas count towards the replication factor.
     pub counts: bool,
-    /// Whether its root is not the one that held its replicas.
+    /// Since when its storage root has differed from the one that stored its replicas.
     pub empty_since: Option<Millis>,
 }
 
 #[derive(serde::Serialize)]
-struct VerdictRow {
+struct HealthAssessmentRow {
     id: i64,
     health: &'static str,
     health_since: Millis,
     offline_ms: Millis,
-    counts: bool,
+    counts_for_replication: bool,
     empty_since: Option<Millis>,
 }
 
-/// Writes verdicts that differ from what is there; returns how many rows changed. A verdict from before an
-/// operator's `evacuate` or `retire` does not make replicas count again.
+/// Stores the assessments that differ from the current rows and returns their number. An assessment
+/// that predates an operator's `evacuate` or `retire` does not make replicas countable again.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn record_verdicts(db: &Database, verdicts: &[Verdict]) -> Result<u64> {
-    if verdicts.is_empty() {
+/// Fails on a database error.
+pub async fn record_assessments(db: &Database, assessments: &[HealthAssessment]) -> Result<u64> {
+    if assessments.is_empty() {
         return Ok(0);
     }
-    let rows: Vec<VerdictRow> = verdicts.iter().map(VerdictRow::from).collect();
-    let text = db.engine().text(
+    let rows: Vec<HealthAssessmentRow> = assessments.iter().map(HealthAssessmentRow::from).collect();
+    let sql = db.engine().sql(
         "/* fileservers::record_verdicts, sqlite */ UPDATE fileservers SET health = v.health, \
            health_since = v.health_since, offline_ms = v.offline_ms, empty_since = v.empty_since, \
            counts = v.counts AND fileservers.intent IN ('serve', 'quiesce') \
@@ -256,60 +258,61 @@ pub async fn record_verdicts(db: &Database, verdicts: &[Verdict]) -> Result<u64>
             OR fileservers.counts <> (v.counts AND fileservers.intent IN ('serve', 'quiesce')) \
             OR fileservers.empty_since IS DISTINCT FROM v.empty_since)",
     );
-    on_writer!(db, p => sqlx::query(text).bind(Json(&rows)).execute(p).await.map(|done| done.rows_affected()))
-        .doing("recording what was decided about fileservers")
+    on_writer!(db, p => sqlx::query(sql).bind(Json(&rows)).execute(p).await.map(|result| result.rows_affected()))
+        .sql_context("recording fileserver health")
 }
 
-impl From<&Verdict> for VerdictRow {
-    fn from(verdict: &Verdict) -> Self {
+impl From<&HealthAssessment> for HealthAssessmentRow {
+    fn from(assessment: &HealthAssessment) -> Self {
         Self {
-            id: verdict.id.0,
-            health: verdict.health.as_str(),
-            health_since: verdict.health_since,
-            offline_ms: verdict.offline_ms,
-            counts: verdict.counts,
-            empty_since: verdict.empty_since,
+            id: assessment.id.0,
+            health: assessment.health.as_str(),
+            health_since: assessment.health_since,
+            offline_ms: assessment.offline_ms,
+            counts_for_replication: assessment.counts,
+            empty_since: assessment.empty_since,
         }
     }
 }
 
-/// Says up to which generation of which start the inventory was compared. `root_id` is adopted with it.
-/// Flags of an earlier start are brought below the generation, or no verification would ever clear them.
+/// Records the agent start and generation up to which the inventory was compared, and adopts the
+/// reported `root_id`. Caps flags from an earlier start at this generation, because verification
+/// could otherwise never clear them.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn inventory_compared(
+/// Fails on a database error.
+pub async fn record_inventory_comparison(
     db: &Database,
     id: FileserverId,
     start_id: &str,
     generation: i64,
 ) -> Result<()> {
-    let doing = "recording that an inventory was compared";
+    let context = "recording an inventory comparison";
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query(
         "/* fileservers::inventory_compared */ UPDATE fileservers SET compared_start_id = $2, \
            inventory_generation = $3, root_id = COALESCE(seen_root_id, root_id) WHERE id = $1",
     )
     .bind(id).bind(start_id).bind(generation).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
         "/* fileservers::lower_flags */ UPDATE inventory SET generation = $2 \
           WHERE fileserver_id = $1 AND generation > $2",
     )
     .bind(id).bind(generation).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     tx.commit().await
 }
 
-/// Replica rows per fileserver that holds any: as counted with each change of them.
+/// Returns the maintained replica counter of each fileserver that has replicas.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn replica_counts(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
     on!(db, p => sqlx::query_as(
         "/* fileservers::replica_counts */ SELECT CAST(substr(name, 10) AS BIGINT) AS fileserver_id, value FROM counters \
           WHERE name LIKE 'replicas@%' AND value > 0 ORDER BY fileserver_id",
     )
     .fetch_all(p).await)
-    .doing("counting replicas by fileserver")
+    .sql_context("counting replicas by fileserver")
 }

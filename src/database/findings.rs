@@ -1,49 +1,49 @@
-//! Findings: merged as a set, promoted when due, deferred with a reason.
+//! Findings: merging evaluation results, promoting due findings and recording deferrals.
 //!
-//! Nothing here reads the whole backlog: a round of dispatch looks at the head of each
-//! lane by index, and what did not change is not written.
+//! No query here reads the whole backlog. A dispatch round reads the head of each priority class by
+//! index, and unchanged rows are not written.
 use super::rows::{self, FindingRow};
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, Doing, Result, on};
+use super::{Database, SqlContext, Result, on};
 use crate::model::Millis;
-use crate::model::finding::{Deferral, Finding, Lane};
+use crate::model::finding::{Deferral, Finding, PriorityClass};
 use crate::model::id::{FindingId, RepositoryId};
 use sqlx::types::Json;
 
 mod merge;
 mod paused;
-mod undone;
-mod verbs;
+mod oscillation;
+mod actions;
 
-pub use merge::{BrakeAt, FLOOD, Merge, MergeInto, Merged};
-pub use paused::{hold_goal, release_but};
-pub use undone::{hold_undone, moves};
-pub(in crate::database) use verbs::finish;
-pub use verbs::{By, bump, retry};
+pub use merge::{BreakerCheck, FLOOD_THRESHOLD, FindingMerge, MergeParams, MergeSummary};
+pub use paused::{hold_goal, release_except};
+pub use oscillation::{hold_oscillating, recent_replica_changes};
+pub(in crate::database) use actions::audit_and_commit;
+pub use actions::{ActionContext, bump, retry};
 
-/// Findings that wait and are due become ready, last copies before all others; at most `limit` of each. Returns how
-/// many.
+/// Makes due findings ready: up to `limit` last-replica findings first, then up to `limit` others.
+/// Returns their number.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn promote_due(db: &Database, limit: i64) -> Result<u64> {
-    // Mostly nothing is due: looking costs no write lock. The first one is asked for, not whether there is one: a planner
-    // that believes many to be due reads the whole table to find that none is.
+    // Usually nothing is due, so check without a write lock. Fetch the first row instead of using
+    // `EXISTS`: a planner that expects many matches would scan the whole table.
     let due: Option<i64> = on!(db, p => sqlx::query_scalar(
         "/* findings::first_due */ SELECT first.next_at FROM (SELECT next_at FROM findings WHERE state = 'waiting' \
             AND repair IS NOT NULL AND repaired_at IS NULL ORDER BY next_at LIMIT 1) AS first \
           WHERE first.next_at <= (SELECT now FROM clock)",
     )
     .fetch_optional(p).await)
-    .doing("looking for findings that are due")?;
+    .sql_context("checking for due findings")?;
     if due.is_some() { retrying!(try_promote(db, limit).await) } else { Ok(0) }
 }
 
 async fn try_promote(db: &Database, limit: i64) -> Result<u64> {
-    let mut tx = Tx::begin_lightly(db).await?;
-    let last = promote_last(&mut tx, limit).await?;
-    let text = tx.engine().text(
+    let mut tx = Tx::begin_non_durable(db).await?;
+    let last_replicas = promote_last_replicas(&mut tx, limit).await?;
+    let sql = tx.engine().sql(
         "/* findings::promote_due, sqlite */ UPDATE findings SET state = 'ready', deferral = NULL \
           WHERE id IN (SELECT id FROM findings WHERE state = 'waiting' AND repair IS NOT NULL \
                           AND repaired_at IS NULL AND next_at <= (SELECT now FROM clock) \
@@ -53,16 +53,16 @@ async fn try_promote(db: &Database, limit: i64) -> Result<u64> {
                           AND repaired_at IS NULL AND next_at <= (SELECT now FROM clock) \
                         ORDER BY next_at LIMIT $1 FOR UPDATE SKIP LOCKED))",
     );
-    let promoted = within!(&mut tx, c => sqlx::query(text).bind(limit)
-        .execute(c).await.map(|done| done.rows_affected()))
-    .doing("making due findings ready")?;
+    let promoted = within!(&mut tx, c => sqlx::query(sql).bind(limit)
+        .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("promoting due findings")?;
     tx.commit().await?;
-    Ok(last + promoted)
+    Ok(last_replicas + promoted)
 }
 
-/// Last copies wait behind nobody, however many others are due at the same second.
-async fn promote_last(tx: &mut Tx, limit: i64) -> Result<u64> {
-    let text = tx.engine().text(
+/// Promotes last-replica findings separately, so that other due findings never delay them.
+async fn promote_last_replicas(tx: &mut Tx, limit: i64) -> Result<u64> {
+    let sql = tx.engine().sql(
         "/* findings::promote_last, sqlite */ UPDATE findings SET state = 'ready', deferral = NULL \
           WHERE id IN (SELECT id FROM findings WHERE state = 'waiting' AND repair IS NOT NULL \
                           AND repaired_at IS NULL AND lane = -1 AND next_at <= (SELECT now FROM clock) \
@@ -72,18 +72,18 @@ async fn promote_last(tx: &mut Tx, limit: i64) -> Result<u64> {
                           AND repaired_at IS NULL AND lane = -1 AND next_at <= (SELECT now FROM clock) \
                         ORDER BY next_at LIMIT $1 FOR UPDATE SKIP LOCKED))",
     );
-    within!(tx, c => sqlx::query(text).bind(limit).execute(c).await.map(|done| done.rows_affected()))
-        .doing("making last copies that are due ready")
+    within!(tx, c => sqlx::query(sql).bind(limit).execute(c).await.map(|result| result.rows_affected()))
+        .sql_context("promoting due last-replica findings")
 }
 
-/// Lanes that have ready findings, each with every repair that something there waits for: in the order of the lanes'
-/// numbers, then of the repairs' names.
+/// Returns each `(priority class, repair)` pair that has ready findings, ordered by class ID and
+/// then repair name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ready_lanes(db: &Database) -> Result<Vec<(Lane, String)>> {
-    // A step or two of the index for each repair of a lane, however many findings wait for it.
-    let text = db.engine().text(
+/// Fails on a database error.
+pub async fn ready_classes(db: &Database) -> Result<Vec<(PriorityClass, String)>> {
+    // Skip scan: one or two index lookups per pair, regardless of the number of findings.
+    let sql = db.engine().sql(
         "/* findings::ready_lanes, sqlite */ WITH RECURSIVE firsts (id) AS ( \
            SELECT (SELECT id FROM findings WHERE state = 'ready' AND repair IS NOT NULL ORDER BY lane, repair LIMIT 1) \
            UNION ALL \
@@ -102,17 +102,18 @@ pub async fn ready_lanes(db: &Database) -> Result<Vec<(Lane, String)>> {
                       AND (f.lane, f.repair) > (l.lane, l.repair) ORDER BY f.lane, f.repair LIMIT 1) n) \
          SELECT lane, repair FROM firsts",
     );
-    let lanes: Vec<(i64, String)> = on!(db, p => sqlx::query_as(text).fetch_all(p).await)
-        .doing("reading which lanes have ready findings")?;
-    Ok(lanes.into_iter().map(|(lane, repair)| (Lane::from_sql(lane), repair)).collect())
+    let classes: Vec<(i64, String)> = on!(db, p => sqlx::query_as(sql).fetch_all(p).await)
+        .sql_context("listing priority classes with ready findings")?;
+    Ok(classes.into_iter().map(|(class, repair)| (PriorityClass::from_sql(class), repair)).collect())
 }
 
-/// The head of one lane, whatever its repairs: the first by priority, and the oldest, up to these numbers, each once.
-/// It sorts all that is ready there: no loop asks for it.
+/// Returns the union of the `by_priority` most urgent and the `oldest` oldest ready findings of one
+/// priority class, across repairs. Sorts all ready findings in the class, so do not call it from a
+/// control loop.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn lane_head(db: &Database, lane: Lane, by_priority: i64, oldest: i64) -> Result<Vec<Finding>> {
+/// Fails on a database error.
+pub async fn class_head(db: &Database, class: PriorityClass, by_priority: i64, oldest: i64) -> Result<Vec<Finding>> {
     let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(
         "/* findings::lane_head */ SELECT id, goal, subject, repair, lane, priority, reason, hints, evidence, \
                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at \
@@ -124,30 +125,31 @@ pub async fn lane_head(db: &Database, lane: Lane, by_priority: i64, oldest: i64)
                               ORDER BY id LIMIT $3) AS old) \
           ORDER BY priority DESC, id",
     )
-    .bind(lane.to_sql()).bind(by_priority).bind(oldest).fetch_all(p).await)
-    .doing("reading the head of a lane")?;
-    rows::all(rows)
+    .bind(class.to_sql()).bind(by_priority).bind(oldest).fetch_all(p).await)
+    .sql_context("reading the head of a priority class")?;
+    rows::convert_all(rows)
 }
 
 #[derive(serde::Serialize)]
-struct LaneRow<'a> {
-    lane: i64,
+struct ClassRow<'a> {
+    priority_class: i64,
     repair: &'a str,
 }
 
-/// The heads of several lanes at once, in no order: of what waits there for one repair the first by priority, and the
-/// oldest, up to these numbers. One statement, for with three hundred fileservers there are three hundred lanes.
+/// Returns the `by_priority` most urgent and the `oldest` oldest ready findings of each `(priority
+/// class, repair)` pair, in no particular order. Uses one statement, because there is a class per
+/// fileserver.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn heads(
+/// Fails on a database error.
+pub async fn class_heads(
     db: &Database,
-    lanes: &[(Lane, String)],
+    classes: &[(PriorityClass, String)],
     by_priority: i64,
     oldest: i64,
 ) -> Result<Vec<Finding>> {
-    // CROSS keeps the order: for each lane and repair, as many steps of an index as its head has findings.
-    let text = db.engine().text(
+    // CROSS JOIN fixes the join order, so each pair reads only as many index entries as it returns.
+    let sql = db.engine().sql(
         "/* findings::heads, sqlite */ SELECT id, goal, subject, repair, lane, priority, reason, hints, evidence, \
                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at \
            FROM findings WHERE id IN ( \
@@ -169,27 +171,28 @@ pub async fn heads(
                     (SELECT o.id FROM findings o WHERE o.state = 'ready' AND o.lane = l.lane AND o.repair = l.repair \
                       ORDER BY o.id LIMIT $3) f))",
     );
-    let lanes: Vec<LaneRow<'_>> =
-        lanes.iter().map(|(lane, repair)| LaneRow { lane: lane.to_sql(), repair }).collect();
-    let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(text)
-        .bind(Json(&lanes)).bind(by_priority).bind(oldest).fetch_all(p).await)
-    .doing("reading the heads of lanes")?;
-    rows::all(rows)
+    let classes: Vec<ClassRow<'_>> =
+        classes.iter().map(|(class, repair)| ClassRow { priority_class: class.to_sql(), repair }).collect();
+    let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(sql)
+        .bind(Json(&classes)).bind(by_priority).bind(oldest).fetch_all(p).await)
+    .sql_context("reading the heads of priority classes")?;
+    rows::convert_all(rows)
 }
 
 #[derive(serde::Serialize)]
-struct PastRow<'a> {
-    lane: i64,
+struct CursorRow<'a> {
+    priority_class: i64,
     repair: &'a str,
     past: FindingId,
 }
 
-/// In each of these lanes the first findings that wait for one repair, past a number: at most `limit` of each, in no order.
+/// Returns up to `limit` ready findings after the cursor of each `(priority class, repair)` pair,
+/// in no particular order.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn past(db: &Database, places: &[((Lane, String), FindingId)], limit: i64) -> Result<Vec<Finding>> {
-    let text = db.engine().text(
+/// Fails on a database error.
+pub async fn ready_after(db: &Database, cursors: &[((PriorityClass, String), FindingId)], limit: i64) -> Result<Vec<Finding>> {
+    let sql = db.engine().sql(
         "/* findings::past, sqlite */ SELECT id, goal, subject, repair, lane, priority, reason, hints, evidence, \
                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at \
            FROM findings WHERE id IN ( \
@@ -203,14 +206,14 @@ pub async fn past(db: &Database, places: &[((Lane, String), FindingId)], limit: 
                     (SELECT o.id FROM findings o WHERE o.state = 'ready' AND o.lane = l.lane AND o.repair = l.repair \
                         AND o.id > l.past ORDER BY o.id LIMIT $2) f))",
     );
-    let places: Vec<PastRow<'_>> = places
+    let cursors: Vec<CursorRow<'_>> = cursors
         .iter()
-        .map(|((lane, repair), past)| PastRow { lane: lane.to_sql(), repair, past: *past })
+        .map(|((class, repair), ready_after)| CursorRow { priority_class: class.to_sql(), repair, past: *ready_after })
         .collect();
-    let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(text)
-        .bind(Json(&places)).bind(limit).fetch_all(p).await)
-    .doing("reading what stands behind the heads of lanes")?;
-    rows::all(rows)
+    let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(sql)
+        .bind(Json(&cursors)).bind(limit).fetch_all(p).await)
+    .sql_context("reading further ready findings")?;
+    rows::convert_all(rows)
 }
 
 #[derive(serde::Serialize)]
@@ -220,11 +223,11 @@ struct DeferredRow<'a> {
     until: Option<Millis>,
 }
 
-/// Writes why findings wait; those whose reason is the same are not written. With a moment they wait until then
-/// (state waiting), without they stay ready. Findings that are not ready any more are left alone.
+/// Records why findings are deferred, skipping unchanged reasons. A finding with a timestamp waits
+/// until then; one without stays ready. Ignores findings that are no longer ready.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn defer(db: &Database, deferred: &[(FindingId, Deferral, Option<Millis>)]) -> Result<u64> {
     if deferred.is_empty() {
         return Ok(0);
@@ -237,9 +240,9 @@ pub async fn defer(db: &Database, deferred: &[(FindingId, Deferral, Option<Milli
 }
 
 async fn try_defer(db: &Database, rows: &[DeferredRow<'_>]) -> Result<u64> {
-    let mut tx = Tx::begin_lightly(db).await?;
-    // Not by an index of what is ready, of which there may be very much: by the ids.
-    let text = tx.engine().text(
+    let mut tx = Tx::begin_non_durable(db).await?;
+    // Forces a lookup by ID: the index of ready findings may be very large.
+    let sql = tx.engine().sql(
         "/* findings::defer, sqlite */ UPDATE findings SET deferral = d.deferral, \
            state = CASE WHEN d.until IS NULL THEN findings.state ELSE 'waiting' END, \
            next_at = COALESCE(d.until, findings.next_at) \
@@ -254,19 +257,20 @@ async fn try_defer(db: &Database, rows: &[DeferredRow<'_>]) -> Result<u64> {
          WHERE findings.id = d.id AND findings.state || '' = 'ready' \
            AND (findings.deferral IS DISTINCT FROM d.deferral OR d.until IS NOT NULL)",
     );
-    let written = within!(&mut tx, c => sqlx::query(text).bind(Json(rows))
-        .execute(c).await.map(|done| done.rows_affected()))
-    .doing("writing why findings wait")?;
+    let written = within!(&mut tx, c => sqlx::query(sql).bind(Json(rows))
+        .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("recording deferrals")?;
     tx.commit().await?;
     Ok(written)
 }
 
-/// Ready findings about these repositories, at most `limit`: those that may go before one that was tried in vain.
+/// Returns up to `limit` ready findings for these repositories. They may take precedence over a
+/// finding whose attempts were unsuccessful.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ready_about(db: &Database, ids: &[RepositoryId], limit: i64) -> Result<Vec<Finding>> {
-    let text = db.engine().text(
+/// Fails on a database error.
+pub async fn ready_for_repositories(db: &Database, ids: &[RepositoryId], limit: i64) -> Result<Vec<Finding>> {
+    let sql = db.engine().sql(
         "/* findings::ready_about, sqlite */ SELECT id, goal, subject, repair, lane, priority, reason, hints, evidence, \
                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at \
            FROM findings WHERE repository_id IN (SELECT value FROM json_each($1)) AND state = 'ready' \
@@ -276,37 +280,37 @@ pub async fn ready_about(db: &Database, ids: &[RepositoryId], limit: i64) -> Res
            FROM findings WHERE repository_id = ANY($1) AND state = 'ready' ORDER BY id LIMIT $2",
     );
     let ids = Ids(ids.iter().map(|id| id.0).collect());
-    let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(text).bind(&ids).bind(limit).fetch_all(p).await)
-        .doing("reading the other findings about repositories")?;
-    rows::all(rows)
+    let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(sql).bind(&ids).bind(limit).fetch_all(p).await)
+        .sql_context("reading ready findings of repositories")?;
+    rows::convert_all(rows)
 }
 
-/// One open finding.
+/// Returns an open finding by ID.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn one(db: &Database, id: FindingId) -> Result<Option<Finding>> {
+/// Fails on a database error.
+pub async fn by_id(db: &Database, id: FindingId) -> Result<Option<Finding>> {
     let row: Option<FindingRow> = on!(db, p => sqlx::query_as(
         "/* findings::one */ SELECT id, goal, subject, repair, lane, priority, reason, hints, evidence, \
                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at \
            FROM findings WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
-    .doing("reading a finding")?;
+    .sql_context("reading a finding")?;
     row.map(Finding::try_from).transpose()
 }
 
-/// Open findings about a repository, or about one of its replicas.
+/// Returns the open findings for a repository and its replicas.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn of_repository(db: &Database, id: RepositoryId) -> Result<Vec<Finding>> {
+/// Fails on a database error.
+pub async fn for_repository(db: &Database, id: RepositoryId) -> Result<Vec<Finding>> {
     let rows: Vec<FindingRow> = on!(db, p => sqlx::query_as(
         "/* findings::of_repository */ SELECT id, goal, subject, repair, lane, priority, reason, hints, evidence, \
                 opened_at, opened_evaluation, state, deferral, tries, ineffective, next_at \
            FROM findings WHERE repository_id = $1 ORDER BY id",
     )
     .bind(id).fetch_all(p).await)
-    .doing("reading the findings about a repository")?;
-    rows::all(rows)
+    .sql_context("reading a repository's findings")?;
+    rows::convert_all(rows)
 }

@@ -1,23 +1,23 @@
-//! The fleet's own row: its id and its checksum key.
+//! The singleton row with the fleet ID and checksum key.
 //!
-//! It is made once. Two processes that start on new tables agree on the first one's.
-use super::{Database, DatabaseError, Doing, Result, on, on_writer};
+//! The row is created once. If two processes start on a new database, the first insert wins.
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
 use crate::model::checksum::ChecksumKey;
 
 /// The fleet's identity.
 #[derive(Debug, Clone)]
-pub struct Fleet {
-    /// Names it in grants and on agents' disks.
+pub struct FleetIdentity {
+    /// Identifies the fleet in grants and on agents' disks.
     pub fleet_id: String,
-    /// The key of its checksums.
+    /// Key for repository checksums.
     pub checksum_key: ChecksumKey,
 }
 
-/// The fleet; made from `new` if there is none yet.
+/// Returns the fleet identity, creating it from `new` if none exists.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ensure(db: &Database, new: &Fleet) -> Result<Fleet> {
+/// Fails on a database error.
+pub async fn ensure(db: &Database, new: &FleetIdentity) -> Result<FleetIdentity> {
     if let Some(fleet) = find(db).await? {
         return Ok(fleet);
     }
@@ -27,25 +27,25 @@ pub async fn ensure(db: &Database, new: &Fleet) -> Result<Fleet> {
     )
     .bind(&new.fleet_id).bind(new.checksum_key.id).bind(new.checksum_key.secret.to_vec())
     .execute(p).await.map(drop))
-    .doing("making the fleet's row")?;
-    find(db).await?.ok_or_else(|| DatabaseError::Unreadable("the fleet's row is gone".to_owned()))
+    .sql_context("creating the fleet identity")?;
+    find(db).await?.ok_or_else(|| DatabaseError::InvalidData("the fleet identity row is missing".to_owned()))
 }
 
-/// The fleet, if the tables have one.
+/// Returns the fleet identity, if one exists.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn find(db: &Database) -> Result<Option<Fleet>> {
+/// Fails on a database error.
+pub async fn find(db: &Database) -> Result<Option<FleetIdentity>> {
     let row: Option<(String, i64, Vec<u8>)> = on!(db, p => sqlx::query_as(
         "/* fleet::find */ SELECT fleet_id, checksum_key_id, checksum_key FROM fleet WHERE id = 1",
     )
     .fetch_optional(p).await)
-    .doing("reading the fleet's row")?;
+    .sql_context("reading the fleet identity")?;
     row.map(|(fleet_id, id, secret)| {
         let secret = secret
             .try_into()
-            .map_err(|_| DatabaseError::Unreadable("the checksum key is not 32 bytes long".to_owned()))?;
-        Ok(Fleet { fleet_id, checksum_key: ChecksumKey { id, secret } })
+            .map_err(|_| DatabaseError::InvalidData("the checksum key is not 32 bytes long".to_owned()))?;
+        Ok(FleetIdentity { fleet_id, checksum_key: ChecksumKey { id, secret } })
     })
     .transpose()
 }

@@ -1,42 +1,41 @@
-//! Bytes under way, by fileserver: what is derived from attempts and replicas whenever it is asked for.
+//! In-flight bytes per fileserver, derived on demand from attempts and replicas.
 //!
-//! There is no counter that could drift: the view `fileserver_flows` sums what is there, by indexes that
-//! hold little else.
-use super::{Database, Doing, Result, on};
+//! There is no counter that could drift: the `fileserver_flows` view sums current rows using small
+//! indexes.
+use super::{Database, SqlContext, Result, on};
 use crate::model::id::FileserverId;
 
-/// What is under way to and from one fileserver.
+/// Data moving to and from one fileserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx::FromRow)]
-pub struct Flow {
-    /// The fileserver.
+pub struct FileserverFlow {
+    /// Fileserver ID.
     pub fileserver_id: FileserverId,
-    /// Bytes of copies that live attempts make there.
+    /// Bytes of replicas that live attempts are creating there.
     pub arriving: i64,
-    /// Bytes of copies that were finished there and that its last status does not show yet.
+    /// Bytes of completed replicas that its last status report does not include yet.
     pub landed: i64,
-    /// Bytes of copies that no longer count, and of those that live attempts move away.
+    /// Bytes of replicas that no longer count or that live attempts are moving away.
     pub leaving: i64,
 }
 
-/// Of every fileserver; a few hundred rows.
+/// Returns the flows of all fileservers, at most a few hundred rows.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn all(db: &Database) -> Result<Vec<Flow>> {
+/// Fails on a database error.
+pub async fn all(db: &Database) -> Result<Vec<FileserverFlow>> {
     on!(db, p => sqlx::query_as(
         "/* flows::all */ SELECT fileserver_id, arriving, landed, leaving \
            FROM fileserver_flows ORDER BY fileserver_id",
     )
     .fetch_all(p).await)
-    .doing("summing what is under way")
+    .sql_context("summing in-flight bytes")
 }
 
-/// Bytes of copies that were finished on each fileserver and that its last status does not show yet, as in [`all`], without
-/// the sums of what leaves.
+/// Returns only the `landed` bytes of each fileserver. Cheaper than [`all`].
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn landed(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
+/// Fails on a database error.
+pub async fn unreported_bytes(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
     on!(db, p => sqlx::query_as(
         "/* flows::landed */ SELECT g.id, CAST(COALESCE((SELECT sum(h.bytes) FROM attempt_history h \
                  WHERE h.destination_id = g.id AND h.finished_at > g.seen_at - 3000 \
@@ -45,5 +44,5 @@ pub async fn landed(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
            FROM fileservers g ORDER BY g.id",
     )
     .fetch_all(p).await)
-    .doing("summing what has landed")
+    .sql_context("summing recently replicated bytes")
 }

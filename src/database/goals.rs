@@ -1,53 +1,55 @@
-//! What is remembered of goals and evaluations.
+//! Stored state of goals and their evaluations.
 use super::rows::{self, GoalStateRow};
 use super::transaction::{Tx, retrying, within};
-use super::values::Words;
-use super::{Database, DatabaseError, Doing, Result, on, on_writer, pauses, settings};
+use super::values::Strings;
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer, pauses, goal_overrides};
 use crate::model::Millis;
 use crate::model::goal::GoalStatus;
 use crate::model::id::EvaluationId;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-/// The last word of each goal, by name.
+/// Returns the latest status of each goal, ordered by name.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
     let rows: Vec<GoalStateRow> = on!(db, p => sqlx::query_as(
         "/* goals::states */ SELECT goal, state, findings, at_least, evaluated_at, finished_at, took_ms, error, \
                 failures, file_error, digest, ended, gave_way, gave_way_at FROM goal_states ORDER BY goal",
     )
     .fetch_all(p).await)
-    .doing("reading the goals' states")?;
-    rows::all(rows)
+    .sql_context("reading goal states")?;
+    rows::convert_all(rows)
 }
 
-/// Says which goals exist, with their texts' digests and the errors of files that do not load; the state of a
-/// new one is unknown, and so is that of one of which no version runs, whatever it was before a restart. Rows of goals that are gone are removed and their findings closed into history;
-/// what people set over them, paused and muted goes too, and the audit has it.
-/// What is there already is not written again.
+/// Registers the complete set of goals, with their definition digests and load errors. The state of
+/// a new goal is unknown, as is that of a goal with no runnable version, whatever its state before
+/// a restart.
+///
+/// Deletes all other goals, closes their findings, and removes their overrides, pauses and mutes
+/// with audit entries. Unchanged rows are not written.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn declare(db: &Database, goals: &[Declared]) -> Result<()> {
+/// Fails on a database error.
+pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
     let known = states(db).await?.into_iter().map(|state| state.goal);
-    let gone: Vec<_> = known.filter(|name| goals.iter().all(|goal| goal.goal != *name)).collect();
-    declare_beside(db, goals, &gone).await
+    let removed: Vec<_> = known.filter(|name| goals.iter().all(|goal| goal.goal != *name)).collect();
+    register_partial(db, goals, &removed).await
 }
 
-/// The same where others may exist too, of which somebody else has the files: these alone are gone. Nothing is done to what
-/// is neither, for it may have come a moment ago.
+/// Like [`register`], for when other processes may have additional goal files. Deletes only the
+/// goals in `removed`; any other goal may have just been added elsewhere.
 ///
 /// # Errors
-/// As [`declare`].
-pub async fn declare_beside(db: &Database, goals: &[Declared], gone: &[String]) -> Result<()> {
-    retrying!(try_declare(db, goals, gone).await)
+/// See [`register`].
+pub async fn register_partial(db: &Database, goals: &[GoalRegistration], removed: &[String]) -> Result<()> {
+    retrying!(try_register(db, goals, removed).await)
 }
 
-async fn try_declare(db: &Database, goals: &[Declared], gone: &[String]) -> Result<()> {
-    let doing = "declaring the goals";
-    let gone = Words(gone.to_vec());
+async fn try_register(db: &Database, goals: &[GoalRegistration], removed: &[String]) -> Result<()> {
+    let context = "registering goals";
+    let removed = Strings(removed.to_vec());
     let mut tx = Tx::begin(db).await?;
     for goal in goals {
         within!(&mut tx, c => sqlx::query(
@@ -66,67 +68,69 @@ async fn try_declare(db: &Database, goals: &[Declared], gone: &[String]) -> Resu
                  OR (excluded.digest IS NULL AND goal_states.state <> 'unknown') \
                  OR (goal_states.text IS NULL AND excluded.text IS NOT NULL)",
         )
-        .bind(&goal.goal).bind(&goal.digest).bind(&goal.file_error).bind(&goal.gave_way).bind(goal.text.as_deref())
+        .bind(&goal.goal).bind(&goal.digest).bind(&goal.file_error).bind(&goal.rolled_back_digest).bind(goal.definition.as_deref())
         .execute(c).await.map(drop))
-        .doing(doing)?;
+        .sql_context(context)?;
     }
-    for text in forgetting(tx.engine()) {
-        within!(&mut tx, c => sqlx::query(text).bind(&gone).execute(c).await.map(drop)).doing(doing)?;
+    for sql in removal_statements(tx.engine()) {
+        within!(&mut tx, c => sqlx::query(sql).bind(&removed).execute(c).await.map(drop)).sql_context(context)?;
     }
-    Box::pin(settings::forget_goals(&mut tx, &gone)).await?;
-    Box::pin(pauses::forget_goals(&mut tx, &gone)).await?;
+    Box::pin(goal_overrides::delete_for_goals(&mut tx, &removed)).await?;
+    Box::pin(pauses::delete_for_goals(&mut tx, &removed)).await?;
     tx.commit().await
 }
 
-/// The texts that ran last, by goal: of these goals, and of those whose edits gave way.
+/// Returns the last active definition of each of `goals`, and of every goal whose edit was rolled
+/// back.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn texts(db: &Database, goals: Vec<String>) -> Result<BTreeMap<String, String>> {
-    let text = db.engine().text(
+/// Fails on a database error.
+pub async fn definitions(db: &Database, goals: Vec<String>) -> Result<BTreeMap<String, String>> {
+    let sql = db.engine().sql(
         "/* goals::texts, sqlite */ SELECT goal, text FROM goal_states WHERE text IS NOT NULL \
             AND (gave_way IS NOT NULL OR goal IN (SELECT value FROM json_each($1)))",
         "/* goals::texts, postgres */ SELECT goal, text FROM goal_states WHERE text IS NOT NULL \
             AND (gave_way IS NOT NULL OR goal = ANY($1))",
     );
-    let goals = Words(goals);
-    let rows: Vec<(String, String)> = on!(db, p => sqlx::query_as(text).bind(&goals).fetch_all(p).await)
-        .doing("reading which goals ran")?;
+    let goals = Strings(goals);
+    let rows: Vec<(String, String)> = on!(db, p => sqlx::query_as(sql).bind(&goals).fetch_all(p).await)
+        .sql_context("reading stored goal definitions")?;
     Ok(rows.into_iter().collect())
 }
 
-/// What the last evaluation of a goal that finished looked at; none: it said nothing of it.
+/// Returns the number of subjects that the goal's last completed evaluation examined, if it
+/// reported one.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn population(db: &Database, goal: &str) -> Result<Option<i64>> {
     let found: Option<Option<i64>> = on!(db, p => sqlx::query_scalar(
         "/* goals::population */ SELECT population FROM goal_states WHERE goal = $1",
     )
     .bind(goal).fetch_optional(p).await)
-    .doing("reading what a goal looked at")?;
+    .sql_context("reading a goal's population")?;
     Ok(found.flatten())
 }
 
-/// Remembers what an evaluation that finished looked at; `None` forgets it, so that a population that is rightly
-/// empty now is believed. What is remembered already is not written again.
+/// Stores the number of subjects that a completed evaluation examined. `None` clears it, so that a
+/// legitimately empty population is accepted. An unchanged value is not written.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn record_population(db: &Database, goal: &str, population: Option<i64>) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* goals::record_population */ UPDATE goal_states SET population = $2 \
           WHERE goal = $1 AND population IS DISTINCT FROM CAST($2 AS BIGINT)",
     )
     .bind(goal).bind(population).execute(p).await.map(drop))
-    .doing("writing what a goal looked at")
+    .sql_context("recording a goal's population")
 }
 
-/// Closes the findings of the goals in the set, and removes the goals and their brakes. When that was is noted for
-/// [`lock`].
-const fn forgetting(engine: super::Engine) -> [&'static str; 6] {
+/// Statements that close the findings of a set of goals and delete the goals and their circuit
+/// breakers. They record the removal time for [`lock`].
+const fn removal_statements(engine: super::Engine) -> [&'static str; 6] {
     [
-        engine.text(
+        engine.sql(
             "/* goals::note_removal, sqlite */ INSERT INTO counters (name, value) \
              SELECT 'goals_removed_at', now FROM clock WHERE EXISTS \
                (SELECT 1 FROM goal_states WHERE goal IN (SELECT value FROM json_each($1))) \
@@ -136,7 +140,7 @@ const fn forgetting(engine: super::Engine) -> [&'static str; 6] {
                (SELECT 1 FROM goal_states WHERE goal = ANY($1)) \
              ON CONFLICT (name) DO UPDATE SET value = excluded.value",
         ),
-        engine.text(
+        engine.sql(
             "/* goals::close, sqlite */ INSERT INTO finding_history (id, goal, subject, repository_id, \
                     fileserver_id, repair, priority, reason, evidence, opened_at, closed_at, tries, ineffective) \
              SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason, evidence, opened_at, \
@@ -148,17 +152,17 @@ const fn forgetting(engine: super::Engine) -> [&'static str; 6] {
                     (SELECT now FROM clock), tries, ineffective \
                FROM findings WHERE goal = ANY($1)",
         ),
-        engine.text(
+        engine.sql(
             "/* goals::close_live, sqlite */ DELETE FROM findings \
               WHERE goal IN (SELECT value FROM json_each($1))",
             "/* goals::close_live, postgres */ DELETE FROM findings WHERE goal = ANY($1)",
         ),
-        engine.text(
+        engine.sql(
             "/* goals::forget, sqlite */ DELETE FROM goal_states \
               WHERE goal IN (SELECT value FROM json_each($1))",
             "/* goals::forget, postgres */ DELETE FROM goal_states WHERE goal = ANY($1)",
         ),
-        engine.text(
+        engine.sql(
             "/* goals::audit_brakes, sqlite */ INSERT INTO audit (at, who, what, subject, reason, detail) \
              SELECT now, 'trued', 'brake.clear', name, 'the goal went with its file', '{}' FROM brakes, clock \
               WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
@@ -168,7 +172,7 @@ const fn forgetting(engine: super::Engine) -> [&'static str; 6] {
               WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
                 AND substr(name, strpos(name, ':') + 1) = ANY($1)",
         ),
-        engine.text(
+        engine.sql(
             "/* goals::forget_brakes, sqlite */ DELETE FROM brakes \
               WHERE (name LIKE 'goal:%' OR name LIKE 'removals:%') \
                 AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
@@ -179,53 +183,56 @@ const fn forgetting(engine: super::Engine) -> [&'static str; 6] {
     ]
 }
 
-/// One goal as its file says.
+/// A goal as loaded from its file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Declared {
-    /// Its name.
+pub struct GoalRegistration {
+    /// Goal name.
     pub goal: String,
-    /// Digest of the text that runs; none: no good version was ever loaded.
+    /// Digest of the active definition, or `None` if no valid version was ever loaded.
     pub digest: Option<String>,
-    /// That text; it stays when there is none to take its place.
-    pub text: Option<Arc<str>>,
-    /// Why the file on disk is not what runs.
+    /// The active definition. `None` keeps the stored one.
+    pub definition: Option<Arc<str>>,
+    /// Why the file on disk is not the active version.
     pub file_error: Option<String>,
-    /// Digest of the text on disk, where it never came to an end and the version before it runs in its place.
-    pub gave_way: Option<String>,
+    /// Digest of the definition on disk, if it never completed an evaluation and the previous
+    /// version runs instead.
+    pub rolled_back_digest: Option<String>,
 }
 
-/// Locks the row of a goal for what an evaluation found that began at a moment; one that was never declared gets its row
-/// here. Returns when the last evaluation that finished began, the database's clock, and how many finished.
+/// Locks a goal's row to record an evaluation that started at `began_at`, creating the row if the
+/// goal was never registered. Returns the start time of the last completed evaluation, the database
+/// time and the number of completed evaluations.
 ///
 /// # Errors
-/// When the goal was removed since, for nobody would remove it again, or the engine fails.
+/// Fails if the goal was removed after `began_at`, since a recreated row would never be deleted.
+/// Also fails on a database error.
 pub(super) async fn lock(tx: &mut Tx, goal: &str, began_at: Millis) -> Result<(Option<Millis>, Millis, i64)> {
-    let doing = "locking a goal";
-    let there = within!(&mut *tx, c => sqlx::query_as(
+    let context = "locking a goal";
+    let existing = within!(&mut *tx, c => sqlx::query_as(
         "/* goals::lock */ UPDATE goal_states SET goal = goal WHERE goal = $1 \
          RETURNING finished_at, (SELECT now FROM clock), finished",
     )
     .bind(goal).fetch_optional(c).await)
-    .doing(doing)?;
-    if let Some(there) = there {
-        return Ok(there);
+    .sql_context(context)?;
+    if let Some(existing) = existing {
+        return Ok(existing);
     }
-    // A statement of its own: it sees a removal that the one above had to wait for.
-    let made = within!(tx, c => sqlx::query_as(
+    // A separate statement, so that it sees a removal that the previous one waited for.
+    let created = within!(tx, c => sqlx::query_as(
         "/* goals::make */ INSERT INTO goal_states (goal, state) SELECT $1, 'unknown' FROM clock \
           WHERE NOT EXISTS (SELECT 1 FROM counters WHERE name = 'goals_removed_at' AND value >= $2) \
          ON CONFLICT (goal) DO UPDATE SET goal = excluded.goal \
          RETURNING finished_at, (SELECT now FROM clock), finished",
     )
     .bind(goal).bind(began_at).fetch_optional(c).await)
-    .doing(doing)?;
-    made.ok_or_else(|| DatabaseError::Refused(format!("goal {goal} was removed while it was evaluated")))
+    .sql_context(context)?;
+    created.ok_or_else(|| DatabaseError::Rejected(format!("goal {goal} was removed during its evaluation")))
 }
 
-/// An evaluation that did not finish: the goal is unknown, nothing else changes.
+/// Records a failed evaluation and sets the goal's state to unknown. Findings are unchanged.
 ///
 /// # Errors
-/// When the goal was removed meanwhile, or the engine fails.
+/// Fails if the goal was removed meanwhile, or on a database error.
 pub async fn record_failure(
     db: &Database,
     goal: &str,
@@ -233,7 +240,7 @@ pub async fn record_failure(
     took_ms: Millis,
     error: &str,
 ) -> Result<EvaluationId> {
-    let doing = "recording an evaluation that did not finish";
+    let context = "recording a failed evaluation";
     let mut tx = Tx::begin(db).await?;
     lock(&mut tx, goal, began_at).await?;
     within!(&mut tx, c => sqlx::query(
@@ -242,7 +249,7 @@ pub async fn record_failure(
     )
     .bind(goal).bind(began_at).bind(took_ms).bind(error)
     .execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     let id = within!(&mut tx, c => sqlx::query_scalar(
         "/* goals::failed_evaluation */ INSERT INTO evaluations \
            (goal, began_at, took_ms, findings, opened, closed, changed, error) \
@@ -250,7 +257,7 @@ pub async fn record_failure(
     )
     .bind(goal).bind(began_at).bind(took_ms).bind(error)
     .fetch_one(c).await)
-    .doing(doing)?;
+    .sql_context(context)?;
     tx.commit().await?;
     Ok(id)
 }

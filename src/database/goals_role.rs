@@ -1,11 +1,10 @@
-//! The role that goals are asked as on PostgreSQL: made, mended, and looked at.
+//! The restricted PostgreSQL role that runs goal queries.
 //!
-//! It may connect and read the published tables and views, and nothing else. A `SET ROLE`
-//! in a session of the main role would be no wall (`RESET ROLE` undoes it), so it is a role
-//! that logs in, with a password that only the main role can read. Roles belong to the
-//! server, not to the database: its name carries the database's number. What cannot be
-//! taken from it without a superuser is tried, and then said ([`verify`]).
-use super::{Database, Doing, Pools, Result, on, on_writer};
+//! The role can only connect and read the published tables and views. It is a login role, with a
+//! password that only the main role can read, because `RESET ROLE` would escape a `SET ROLE`. Roles
+//! are cluster-wide, so its name includes the database OID. Privileges that only a superuser can
+//! revoke are probed and reported by [`verify`].
+use super::{Database, SqlContext, Pools, Result, on, on_writer};
 use crate::model::published::PUBLISHED;
 use sqlx::postgres::{PgConnectOptions, PgPool};
 use sqlx::types::Json;
@@ -15,126 +14,128 @@ use std::str::FromStr;
 mod scram;
 mod verify;
 
-/// How `trued migrate` left the goals' role.
+/// State of a restricted role after `trued migrate`.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Standing {
-    /// An SQLite file knows no roles.
-    Embedded,
-    /// There is one, and goals are asked as it.
+pub enum RoleStatus {
+    /// SQLite has no roles.
+    Unsupported,
+    /// The role is configured and in use.
     Ready {
-        /// Its name.
+        /// Role name.
         role: String,
-        /// What it can do beyond reading, in sentences.
-        remains: Vec<String>,
+        /// Descriptions of its remaining privileges beyond reading.
+        extra_privileges: Vec<String>,
     },
-    /// There is one that was made before, and goals are still asked as it; its rights could not be mended.
-    Kept {
-        /// Its name.
+    /// An existing role is still in use, but its privileges could not be updated.
+    Outdated {
+        /// Role name.
         role: String,
-        /// Why, in the server's words.
-        why: String,
+        /// The server's error message.
+        reason: String,
     },
-    /// There is none: goals are asked as the main role, read-only.
-    Refused {
-        /// Why, in the server's words.
-        why: String,
+    /// No role is available. Goals run as the main role in read-only mode.
+    Unavailable {
+        /// The server's error message.
+        reason: String,
     },
 }
 
-/// What a goal session logs in with.
+/// Credentials for goal sessions.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Login {
-    /// The role.
+pub struct RoleCredentials {
+    /// Role name.
     pub role: String,
-    /// Its password; none: the configuration has its URL.
+    /// The password, or `None` if the configuration provides the role's URL.
     pub password: Option<String>,
 }
 
-/// Without secrets.
-impl std::fmt::Debug for Login {
+/// Omits the password.
+impl std::fmt::Debug for RoleCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Login").field("role", &self.role).finish_non_exhaustive()
     }
 }
 
-/// The role as the last `trued migrate` left it; none: there is none.
+/// Returns the credentials stored by the last `trued migrate`, if any.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn login(db: &Database) -> Result<Option<Login>> {
+/// Fails on a database error.
+pub async fn credentials(db: &Database) -> Result<Option<RoleCredentials>> {
     let row: Option<(String, Option<String>)> =
         on!(db, p => sqlx::query_as("/* goals_role::login */ SELECT role, password FROM goals_role WHERE id = 1")
             .fetch_optional(p).await)
-        .doing("reading the goals' role")?;
-    Ok(row.map(|(role, password)| Login { role, password }))
+        .sql_context("reading the goals role")?;
+    Ok(row.map(|(role, password)| RoleCredentials { role, password }))
 }
 
-/// Makes the role or mends it, and looks at what it can really do. `secret` are fresh random bytes, for a
-/// password; `url` is where the configuration has goals asked, where it names a role of its own.
+/// Creates or updates the role and probes its effective privileges. `secret` is fresh randomness
+/// for a password. `url` is the configured URL for goal sessions, if the operator provides a role.
 ///
 /// # Errors
-/// When the engine fails otherwise than by refusing.
-pub async fn mend(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Result<Standing> {
-    let Pools::Postgres(server) = db.pools() else { return Ok(Standing::Embedded) };
+/// Fails on a database error other than a rejected statement.
+pub async fn ensure(db: &Database, secret: &[u8; 32], url: Option<&str>) -> Result<RoleStatus> {
+    let Pools::Postgres(server) = db.pools() else { return Ok(RoleStatus::Unsupported) };
     let pool = &server.pool();
-    let known = login(db).await?;
-    let own = url.is_none();
+    let stored = credentials(db).await?;
+    let managed = url.is_none();
     let (role, options) = match url {
         Some(url) => {
-            let options = PgConnectOptions::from_str(url).doing("reading the URL for goals")?;
+            let options = PgConnectOptions::from_str(url).sql_context("parsing the database URL for goals")?;
             (options.get_username().to_owned(), options)
         }
-        None => (own_name(pool).await?, server.address(server.at())),
+        None => (managed_role_name(pool).await?, server.address(server.address_index())),
     };
-    let kept = known.filter(|known| own && known.role == role).and_then(|known| known.password);
-    let is_kept = kept.is_some();
-    let password = kept.unwrap_or_else(|| scram::password(secret));
-    let verifier = own.then(|| scram::verifier(&password, secret));
-    let options = if own { options.username(&role).password(&password) } else { options };
+    let stored_password = stored.filter(|stored| managed && stored.role == role).and_then(|stored| stored.password);
+    let reuses_password = stored_password.is_some();
+    let password = stored_password.unwrap_or_else(|| scram::password(secret));
+    let verifier = managed.then(|| scram::verifier(&password, secret));
+    let options = if managed { options.username(&role).password(&password) } else { options };
     let options = options.disable_statement_logging();
-    let looked = match give(pool, &role, verifier.as_deref(), is_kept).await {
-        Ok(()) => verify::remains(&options).await,
+    let probed = match grant_privileges(pool, &role, verifier.as_deref(), reuses_password).await {
+        Ok(()) => verify::extra_privileges(&options).await,
         Err(error) => Err(error),
     };
-    let error = match looked {
-        Ok(remains) => {
-            remember(db, &role, own.then_some(password.as_str()), &remains).await?;
-            return Ok(Standing::Ready { role, remains });
+    let error = match probed {
+        Ok(extra_privileges) => {
+            store_credentials(db, &role, managed.then_some(password.as_str()), &extra_privileges).await?;
+            return Ok(RoleStatus::Ready { role, extra_privileges });
         }
         Err(error) => error,
     };
-    let why = said(&error);
-    // Whoever runs has it in use: it is forgotten only when it lets nobody in any more.
-    if is_kept && verify::enters(&options).await.doing("trying the goals' role")? {
-        return Ok(Standing::Kept { role, why });
+    let reason = error_message(&error);
+    // Running components use these credentials, so delete them only if login fails.
+    if reuses_password && verify::can_log_in(&options).await.sql_context("testing login as the goals role")? {
+        return Ok(RoleStatus::Outdated { role, reason });
     }
-    forget(db).await?;
-    Ok(Standing::Refused { why })
+    delete_credentials(db).await?;
+    Ok(RoleStatus::Unavailable { reason })
 }
 
-pub(super) fn said(error: &sqlx::Error) -> String {
+pub(super) fn error_message(error: &sqlx::Error) -> String {
     error.as_database_error().map_or_else(|| error.to_string(), |error| error.message().to_owned())
 }
 
-async fn own_name(pool: &PgPool) -> Result<String> {
+async fn managed_role_name(pool: &PgPool) -> Result<String> {
     sqlx::query_scalar(
         "/* goals_role::own_name, postgres */ SELECT 'trued_goals_' || oid FROM pg_database \
           WHERE datname = current_database()",
     )
     .fetch_one(pool)
     .await
-    .doing("naming the goals' role")
+    .sql_context("choosing a name for the goals role")
 }
 
-/// Functions that act on other sessions, on the server, on what outlives the statement, or that run text as SQL.
-/// `SELECT` reaches each of them, and everybody may call them unless a superuser says otherwise.
-const ACTING: &str = "^(set_config|lo_.*|loread|lowrite|pg_(try_)?advisory.*|pg_notify|pg_sleep.*\
+/// Matches functions that affect other sessions or the server, have effects beyond the statement,
+/// or execute text as SQL. All are callable from `SELECT` by any role unless a superuser revokes
+/// them.
+const UNSAFE_FUNCTIONS: &str = "^(set_config|lo_.*|loread|lowrite|pg_(try_)?advisory.*|pg_notify|pg_sleep.*\
     |pg_terminate_backend|pg_cancel_backend|.*_to_xml.*|ts_stat|ts_rewrite|txid_current|pg_current_xact_id\
     |pg_export_snapshot|pg_logical_emit_message|pg_stat_reset.*|pg_(read|ls|stat_file|reload|rotate|switch|create\
     |drop|promote|backup).*|dblink.*|brin_.*|gin_clean.*)$";
 
-/// The statements, written by the server itself so that names are quoted as it quotes them. Those that must not
-/// fail say so; the others are rights of people who may not be there.
+/// Generates the setup statements on the server, so that identifiers are quoted correctly. The
+/// first column marks statements that must succeed; the others need privileges that the caller may
+/// lack.
 const STATEMENTS: &str = "/* goals_role::statements, postgres */ \
     WITH me AS (SELECT CAST($1 AS TEXT) AS role, CAST($2 AS TEXT) AS verifier, CAST($5 AS BOOLEAN) AS kept, \
                        current_schema()::text AS place, \
@@ -174,13 +175,14 @@ const STATEMENTS: &str = "/* goals_role::statements, postgres */ \
       UNION ALL SELECT 12, FALSE, format('REVOKE EXECUTE ON FUNCTION %s FROM PUBLIC', name) FROM me, acting \
     ) AS s (step, must, statement) ORDER BY step, statement";
 
-/// In one transaction. Two that mend at once wait for each other. A password that was kept need not be set anew: the
-/// owner of the tables may grant them, and not change roles.
-async fn give(
+/// Applies the privileges in one transaction, serializing concurrent callers. Setting a reused
+/// password may fail, because the table owner can grant access but may not be allowed to alter
+/// roles.
+async fn grant_privileges(
     pool: &PgPool,
     role: &str,
     verifier: Option<&str>,
-    is_kept: bool,
+    reuses_password: bool,
 ) -> std::result::Result<(), sqlx::Error> {
     let mut tx = pool.begin().await?;
     sqlx::query("/* goals_role::lock, postgres */ LOCK TABLE goals_role IN EXCLUSIVE MODE")
@@ -190,26 +192,26 @@ async fn give(
     let statements: Vec<(bool, String)> = sqlx::query_as(STATEMENTS)
         .bind(role)
         .bind(verifier)
-        .bind(ACTING)
+        .bind(UNSAFE_FUNCTIONS)
         .bind(published)
-        .bind(is_kept)
+        .bind(reuses_password)
         .fetch_all(&mut *tx)
         .await?;
-    carry_out(&mut tx, statements).await?;
+    execute_statements(&mut tx, statements).await?;
     tx.commit().await
 }
 
-/// Runs them in their order; one that need not succeed may be refused.
-pub(super) async fn carry_out(
+/// Runs `(required, statement)` pairs in order, ignoring failures of optional statements.
+pub(super) async fn execute_statements(
     tx: &mut sqlx::Transaction<'_, sqlx::Postgres>,
     statements: Vec<(bool, String)>,
 ) -> std::result::Result<(), sqlx::Error> {
-    for (must, statement) in statements {
+    for (required, statement) in statements {
         let mut step = tx.begin().await?;
-        let done = run(&mut step, statement).await;
-        match done {
+        let result = run(&mut step, statement).await;
+        match result {
             Ok(()) => step.commit().await?,
-            Err(error) if must => return Err(error),
+            Err(error) if required => return Err(error),
             Err(_) => step.rollback().await?,
         }
     }
@@ -227,18 +229,18 @@ async fn run(
     sqlx::raw_sql(sqlx::AssertSqlSafe(statement)).execute(&mut **step).await.map(drop)
 }
 
-async fn remember(db: &Database, role: &str, password: Option<&str>, remains: &[String]) -> Result<()> {
+async fn store_credentials(db: &Database, role: &str, password: Option<&str>, extra_privileges: &[String]) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* goals_role::remember */ INSERT INTO goals_role (id, role, password, checked_at, remains) \
          VALUES (1, $1, $2, (SELECT now FROM clock), $3) \
          ON CONFLICT (id) DO UPDATE SET role = excluded.role, password = excluded.password, \
            checked_at = excluded.checked_at, remains = excluded.remains",
     )
-    .bind(role).bind(password).bind(Json(remains)).execute(p).await.map(drop))
-    .doing("writing the goals' role")
+    .bind(role).bind(password).bind(Json(extra_privileges)).execute(p).await.map(drop))
+    .sql_context("storing the goals role")
 }
 
-async fn forget(db: &Database) -> Result<()> {
+async fn delete_credentials(db: &Database) -> Result<()> {
     on_writer!(db, p => sqlx::query("/* goals_role::forget */ DELETE FROM goals_role").execute(p).await.map(drop))
-        .doing("forgetting the goals' role")
+        .sql_context("deleting the goals role's credentials")
 }

@@ -1,125 +1,128 @@
-//! What has ended, pruned by age: oldest first, by index, a bounded number of rows in a transaction.
-use super::{Database, Doing, Result, on, on_writer};
+//! Prunes history by age: oldest first, by index, in bounded transactions.
+use super::{Database, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 
-/// The tables that grow with time.
+/// Tables that grow over time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum History {
+pub enum HistoryTable {
     /// Closed findings.
     Findings,
-    /// Ended attempts.
+    /// Finished attempts.
     Attempts,
     /// Evaluations.
     Evaluations,
     /// Closed pushes.
     Pushes,
-    /// Who changed what.
+    /// The audit log.
     Audit,
-    /// What observers saw that look no more.
+    /// Reports from observers that have stopped reporting.
     Observations,
 }
 
-impl History {
-    /// All of them.
+impl HistoryTable {
+    /// All variants.
     pub const ALL: [Self; 6] =
         [Self::Findings, Self::Attempts, Self::Evaluations, Self::Pushes, Self::Audit, Self::Observations];
 
-    /// For people.
+    /// Returns a human-readable name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
             Self::Findings => "closed findings",
-            Self::Attempts => "ended attempts",
+            Self::Attempts => "finished attempts",
             Self::Evaluations => "evaluations",
             Self::Pushes => "closed pushes",
-            Self::Audit => "entries of the audit",
+            Self::Audit => "audit log entries",
             Self::Observations => "observations",
         }
     }
 }
 
-/// Removes the oldest rows that ended (evaluations: began; others: were written) before a moment; at most `limit`. Returns how many.
+/// Deletes up to `limit` of the oldest rows before `before` and returns their number. Age is
+/// measured from the end time, from the start time for evaluations, or else from the write time.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn prune(db: &Database, history: History, before: Millis, limit: i64) -> Result<u64> {
-    let text = match history {
-        History::Findings => {
+/// Fails on a database error.
+pub async fn prune(db: &Database, history: HistoryTable, before: Millis, limit: i64) -> Result<u64> {
+    let sql = match history {
+        HistoryTable::Findings => {
             "/* history::findings */ DELETE FROM finding_history WHERE id IN \
              (SELECT id FROM finding_history WHERE closed_at < $1 ORDER BY closed_at LIMIT $2)"
         }
-        // A finding that waits for a person keeps what was tried, however long the person takes.
-        History::Attempts => {
+        // A stuck finding keeps its attempt history until an operator resolves it.
+        HistoryTable::Attempts => {
             "/* history::attempts */ DELETE FROM attempt_history WHERE id IN \
              (SELECT h.id FROM attempt_history h WHERE h.finished_at < $1 \
                  AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = h.finding_id AND f.state = 'stuck') \
                ORDER BY h.finished_at LIMIT $2)"
         }
-        History::Evaluations => {
+        HistoryTable::Evaluations => {
             "/* history::evaluations */ DELETE FROM evaluations WHERE id IN \
              (SELECT id FROM evaluations WHERE began_at < $1 ORDER BY began_at LIMIT $2)"
         }
-        // A wish to adopt a copy is held against those that came after it, however long its fileserver is away.
-        History::Pushes => {
+        // A pending adoption is checked against later pushes, however long its fileserver is
+        // offline.
+        HistoryTable::Pushes => {
             "/* history::pushes */ DELETE FROM pushes WHERE id IN \
              (SELECT u.id FROM pushes u WHERE u.closed_at < $1 \
                  AND NOT EXISTS (SELECT 1 FROM adoptions a WHERE a.repository_id = u.repository_id) \
                ORDER BY u.closed_at LIMIT $2)"
         }
-        // Entries are in the order of their numbers: the first ones are the oldest, and no more are looked at.
-        History::Audit => {
+        // IDs are in time order, so only the first rows need to be examined.
+        HistoryTable::Audit => {
             "/* history::audit */ DELETE FROM audit WHERE at < $1 AND id IN \
              (SELECT id FROM audit ORDER BY id LIMIT $2)"
         }
-        // A row for each observer and fileserver: few.
-        History::Observations => {
+        // The table is small: one row per observer and fileserver.
+        HistoryTable::Observations => {
             "/* history::observations */ DELETE FROM observations WHERE (observer, fileserver_id) IN \
              (SELECT observer, fileserver_id FROM observations WHERE at < $1 LIMIT $2)"
         }
     };
-    on_writer!(db, p => sqlx::query(text).bind(before).bind(limit)
-        .execute(p).await.map(|done| done.rows_affected()))
-    .doing("pruning history")
+    on_writer!(db, p => sqlx::query(sql).bind(before).bind(limit)
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("pruning history")
 }
 
-/// What goes sooner than the rest of its table: in a large fleet nearly all rows come from looking and tidying.
+/// Routine history with a shorter retention period. In a large fleet, nearly all rows come from
+/// verification and maintenance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Routine {
-    /// Attempts that succeeded, unless the finding that they were for is still open.
+pub enum RoutineHistory {
+    /// Successful attempts whose finding is closed.
     Attempts,
-    /// Findings that closed without a try that failed or was of no effect.
+    /// Findings that closed without a failed or ineffective attempt.
     Findings,
 }
 
-impl Routine {
-    /// All of them.
+impl RoutineHistory {
+    /// All variants.
     pub const ALL: [Self; 2] = [Self::Attempts, Self::Findings];
 
-    /// For people.
+    /// Returns a human-readable name.
     #[must_use]
     pub const fn name(self) -> &'static str {
         match self {
-            Self::Attempts => "attempts that only looked or tidied",
-            Self::Findings => "closed findings that were only to be looked at or tidied",
+            Self::Attempts => "routine verification and maintenance attempts",
+            Self::Findings => "closed verification and maintenance findings",
         }
     }
 }
 
-/// Looks at the next `limit` rows that ended from one moment on and before another, and removes those that are routine.
-/// Returns how many went, and the moment from which to go on: between what goes stands what stays for months, and it is not
-/// looked at again.
+/// Examines the next `limit` rows that ended in `from..before` and deletes the routine ones.
+/// Returns the number deleted and the timestamp to resume from. The cursor avoids rescanning the
+/// other rows, which are retained for months.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn prune_routine(
     db: &Database,
-    routine: Routine,
+    routine: RoutineHistory,
     from: Millis,
     before: Millis,
     limit: i64,
 ) -> Result<(u64, Millis)> {
-    let (slice, text) = match routine {
-        Routine::Attempts => (
+    let (batch_end_sql, sql) = match routine {
+        RoutineHistory::Attempts => (
             "/* history::slice_of_attempts */ SELECT finished_at FROM attempt_history \
               WHERE finished_at >= $1 AND finished_at < $2 ORDER BY finished_at LIMIT 1 OFFSET $3",
             "/* history::routine_attempts */ DELETE FROM attempt_history WHERE id IN \
@@ -128,7 +131,7 @@ pub async fn prune_routine(
                  AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = h.finding_id) \
                ORDER BY h.finished_at LIMIT $3)",
         ),
-        Routine::Findings => (
+        RoutineHistory::Findings => (
             "/* history::slice_of_findings */ SELECT closed_at FROM finding_history \
               WHERE closed_at >= $1 AND closed_at < $2 ORDER BY closed_at LIMIT 1 OFFSET $3",
             "/* history::routine_findings */ DELETE FROM finding_history WHERE id IN \
@@ -137,14 +140,15 @@ pub async fn prune_routine(
                ORDER BY h.closed_at LIMIT $3)",
         ),
     };
-    let last: Option<Millis> = on!(db, p => sqlx::query_scalar(slice)
+    let last: Option<Millis> = on!(db, p => sqlx::query_scalar(batch_end_sql)
         .bind(from).bind(before).bind(limit - 1).fetch_optional(p).await)
-    .doing("reading how far a slice of history goes")?;
+    .sql_context("finding the end of a history batch")?;
     let next = last.map_or(before, |last| last + 1);
-    let removed = on_writer!(db, p => sqlx::query(text).bind(from).bind(next).bind(limit)
-        .execute(p).await.map(|done| done.rows_affected()))
-    .doing("pruning history")?;
-    // An evaluation closes thousands at one moment: the last one of a full batch may have more.
+    let removed = on_writer!(db, p => sqlx::query(sql).bind(from).bind(next).bind(limit)
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("pruning history")?;
+    // An evaluation can close thousands of findings at one timestamp, so a full batch may have left
+    // some behind.
     let is_full = removed >= limit.unsigned_abs();
     Ok((removed, if is_full { next - 1 } else { next }))
 }

@@ -1,21 +1,23 @@
-//! Differences between disks and SQL. What agrees is not kept: in a healthy fleet the table is empty.
+//! Differences between agents' disks and the database. Only differences are stored, so the table is
+//! empty in a healthy fleet.
 use super::repositories::lock_all;
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, Doing, Result, on, on_writer};
+use super::{Database, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 use crate::model::id::{FileserverId, RepositoryId};
 use sqlx::types::Json;
 
-/// Repositories in one transaction: a fileserver that lost everything must not lock the fleet.
-const CHUNK: usize = 1_000;
-/// A push that ended so lately may be newer than what an agent said of its copy.
-const JUST_NOW: Millis = 60_000;
+/// Repositories per transaction. A fileserver that lost all its data must not lock the whole fleet.
+const BATCH_SIZE: usize = 1_000;
+/// A push that closed this recently may be newer than the agent's report.
+const RECENT_PUSH_MS: Millis = 60_000;
 
-/// The repositories that SQL believes on a fileserver (states live, leaving), in the order of their numbers, after one.
+/// Returns the repositories with a live or leaving replica on a fileserver, ordered by ID, starting
+/// after `after`.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn expected(
     db: &Database,
     fileserver: FileserverId,
@@ -28,19 +30,20 @@ pub async fn expected(
           ORDER BY repository_id LIMIT $3",
     )
     .bind(fileserver).bind(after).bind(limit).fetch_all(p).await)
-    .doing("reading what a fileserver should hold")
+    .sql_context("reading a fileserver's expected replicas")
 }
 
-/// Which of these repositories SQL knows on a fileserver: a replica in any state, or an import under way.
+/// Returns those of `ids` that have a replica in any state on the fileserver, or an import in
+/// progress.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn known(
     db: &Database,
     fileserver: FileserverId,
     ids: &[RepositoryId],
 ) -> Result<Vec<RepositoryId>> {
-    let text = db.engine().text(
+    let sql = db.engine().sql(
         "/* inventory::known, sqlite */ SELECT repository_id FROM replicas \
           WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2)) \
          UNION SELECT id FROM imports WHERE id IN (SELECT value FROM json_each($2))",
@@ -48,22 +51,23 @@ pub async fn known(
           WHERE fileserver_id = $1 AND repository_id = ANY($2) \
          UNION SELECT id FROM imports WHERE id = ANY($2)",
     );
-    let ids = numbers(ids);
-    on!(db, p => sqlx::query_scalar(text).bind(fileserver).bind(&ids).fetch_all(p).await)
-        .doing("looking up what a fileserver holds")
+    let ids = to_ids(ids);
+    on!(db, p => sqlx::query_scalar(sql).bind(fileserver).bind(&ids).fetch_all(p).await)
+        .sql_context("looking up a fileserver's replicas")
 }
 
-fn numbers(ids: &[RepositoryId]) -> Ids {
+fn to_ids(ids: &[RepositoryId]) -> Ids {
     Ids(ids.iter().map(|id| id.0).collect())
 }
 
-/// Of copies on a fileserver, with the versions that its agent journalled: those above what the database knows, though
-/// no push is open that could explain it. To be asked after the agent was: what it committed is then open or closed.
+/// Returns the replicas whose journalled version is ahead of the database with no open push to
+/// explain it. Call it after querying the agent, so that any push the agent committed is either
+/// open or closed in the database.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ahead(db: &Database, journalled: &[(RepositoryId, i64)]) -> Result<Vec<(RepositoryId, i64)>> {
-    let text = db.engine().text(
+/// Fails on a database error.
+pub async fn ahead_of_database(db: &Database, journalled: &[(RepositoryId, i64)]) -> Result<Vec<(RepositoryId, i64)>> {
+    let sql = db.engine().sql(
         "/* inventory::ahead, sqlite */ SELECT p.id, s.value->>'version' FROM json_each($1) AS s \
            JOIN repositories p ON p.id = s.value->>'id' \
           WHERE p.version < s.value->>'version' AND p.removed_at IS NULL \
@@ -73,22 +77,23 @@ pub async fn ahead(db: &Database, journalled: &[(RepositoryId, i64)]) -> Result<
           WHERE p.version < s.version AND p.removed_at IS NULL \
             AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = p.id AND u.state = 'open') ORDER BY p.id",
     );
-    on!(db, p => sqlx::query_as(text).bind(Json(versions(journalled))).fetch_all(p).await)
-        .doing("looking for copies that know more than the database")
+    on!(db, p => sqlx::query_as(sql).bind(Json(version_rows(journalled))).fetch_all(p).await)
+        .sql_context("checking for replicas ahead of the database")
 }
 
-/// Of copies on a fileserver, with the versions that its agent journalled: those that SQL takes for good at a later one. Their
-/// disk was put back from a snapshot, and with it whatever their agent had noted of them; or the version rose without a
-/// push, and a verification finds them good. Where somebody pushes just now the agent's word is older than SQL's.
+/// Returns the in-sync replicas whose journalled version is behind the database. Either the disk
+/// was restored from a snapshot, along with the agent's metadata, or the version increased without
+/// a push and verification will find them healthy. Skips repositories with recent pushes, for which
+/// the agent's report may be outdated.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn put_back(
+/// Fails on a database error.
+pub async fn rolled_back(
     db: &Database,
     fileserver: FileserverId,
     journalled: &[(RepositoryId, i64)],
 ) -> Result<Vec<RepositoryId>> {
-    let text = db.engine().text(
+    let sql = db.engine().sql(
         "/* inventory::put_back, sqlite */ SELECT r.repository_id FROM json_each($2) AS s \
            CROSS JOIN replicas r ON r.repository_id = s.value->>'id' AND r.fileserver_id = $1 \
           WHERE r.in_sync AND r.version > s.value->>'version' \
@@ -100,79 +105,81 @@ pub async fn put_back(
             AND NOT EXISTS (SELECT 1 FROM pushes u WHERE u.repository_id = r.repository_id \
                                AND (u.closed_at IS NULL OR u.closed_at > (SELECT now FROM clock) - $3)) ORDER BY r.repository_id",
     );
-    on!(db, p => sqlx::query_scalar(text)
-        .bind(fileserver).bind(Json(versions(journalled))).bind(JUST_NOW).fetch_all(p).await)
-    .doing("looking for copies that went back")
+    on!(db, p => sqlx::query_scalar(sql)
+        .bind(fileserver).bind(Json(version_rows(journalled))).bind(RECENT_PUSH_MS).fetch_all(p).await)
+    .sql_context("checking for rolled-back replicas")
 }
 
-/// Flags from one comparison.
+/// Result of one inventory comparison.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Differences {
-    /// Believed, not there: checksum NULL, not in sync.
+pub struct InventoryDiff {
+    /// Expected but absent. Their checksums are cleared and they are marked out of sync.
     pub missing: Vec<(RepositoryId, i64)>,
-    /// Changed without the agent's doing, with the generation: to be verified.
+    /// Modified outside the agent, with the inventory generation. They need verification.
     pub changed: Vec<(RepositoryId, i64)>,
-    /// There, not believed.
+    /// Present on disk but unknown to the database.
     pub untracked: Vec<(RepositoryId, i64)>,
-    /// With a journalled version that the database does not know.
+    /// Replicas with a journalled version ahead of the database.
     pub ahead: Vec<(RepositoryId, i64)>,
-    /// Agree again: their flags 'missing' and 'untracked' go ('changed' goes by verification).
-    pub agree: Vec<RepositoryId>,
+    /// Consistent again. Their `missing` and `untracked` flags are cleared; only verification
+    /// clears `changed`.
+    pub consistent: Vec<RepositoryId>,
 }
 
 #[derive(serde::Serialize)]
-struct Seen {
+struct GenerationRow {
     id: i64,
     generation: i64,
 }
 
 #[derive(serde::Serialize)]
-struct Journalled {
+struct VersionRow {
     id: i64,
     version: i64,
 }
 
-/// Writes them; what is flagged already is not written again. Returns how many rows changed.
-/// What is no replica (any more) is not flagged missing or changed, and what became one, or is being imported,
-/// is not flagged untracked: the comparison may be older than the tables.
+/// Stores the differences, skipping existing flags, and returns the number of rows changed. The
+/// comparison may be outdated, so only current replicas are flagged as missing or changed, and
+/// neither replicas nor imports are flagged as untracked.
 ///
 /// # Errors
-/// When the engine fails. What was written until then stands: the next comparison does the rest.
-pub async fn record(db: &Database, fileserver: FileserverId, differences: &Differences) -> Result<u64> {
+/// Fails on a database error. Earlier batches stay committed and the next comparison records the
+/// rest.
+pub async fn record(db: &Database, fileserver: FileserverId, differences: &InventoryDiff) -> Result<u64> {
     let mut rows = 0;
-    for chunk in differences.missing.chunks(CHUNK) {
-        rows += retrying!(missing(db, fileserver, chunk).await)?;
+    for chunk in differences.missing.chunks(BATCH_SIZE) {
+        rows += retrying!(flag_missing(db, fileserver, chunk).await)?;
     }
-    for chunk in differences.changed.chunks(CHUNK) {
+    for chunk in differences.changed.chunks(BATCH_SIZE) {
         rows += retrying!(flag_changed(db, fileserver, chunk).await)?;
     }
-    for chunk in differences.untracked.chunks(CHUNK) {
-        rows += retrying!(untracked(db, fileserver, chunk).await)?;
+    for chunk in differences.untracked.chunks(BATCH_SIZE) {
+        rows += retrying!(flag_untracked(db, fileserver, chunk).await)?;
     }
-    for chunk in differences.ahead.chunks(CHUNK) {
-        rows += lose(db, fileserver, chunk).await?;
+    for chunk in differences.ahead.chunks(BATCH_SIZE) {
+        rows += record_lost_history(db, fileserver, chunk).await?;
     }
-    for chunk in differences.agree.chunks(CHUNK) {
-        rows += agree(db, fileserver, &numbers(chunk)).await?;
-        rows += regain(db, fileserver, &numbers(chunk)).await?;
+    for chunk in differences.consistent.chunks(BATCH_SIZE) {
+        rows += clear_flags(db, fileserver, &to_ids(chunk)).await?;
+        rows += clear_lost_history(db, fileserver, &to_ids(chunk)).await?;
     }
     Ok(rows)
 }
 
-fn seen(chunk: &[(RepositoryId, i64)]) -> Vec<Seen> {
-    chunk.iter().map(|&(id, generation)| Seen { id: id.0, generation }).collect()
+fn generation_rows(chunk: &[(RepositoryId, i64)]) -> Vec<GenerationRow> {
+    chunk.iter().map(|&(id, generation)| GenerationRow { id: id.0, generation }).collect()
 }
 
-fn versions(chunk: &[(RepositoryId, i64)]) -> Vec<Journalled> {
-    chunk.iter().map(|&(id, version)| Journalled { id: id.0, version }).collect()
+fn version_rows(chunk: &[(RepositoryId, i64)]) -> Vec<VersionRow> {
+    chunk.iter().map(|&(id, version)| VersionRow { id: id.0, version }).collect()
 }
 
-async fn missing(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
-    let doing = "flagging missing copies";
+async fn flag_missing(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
+    let context = "flagging missing replicas";
     let ids = Ids(chunk.iter().map(|(id, _)| id.0).collect());
     let mut tx = Tx::begin(db).await?;
     lock_all(&mut tx, &ids).await?;
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* inventory::missing, sqlite */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
            out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
           WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2)) \
@@ -182,9 +189,9 @@ async fn missing(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId
           WHERE fileserver_id = $1 AND repository_id = ANY($2) \
             AND state IN ('live', 'leaving') AND (in_sync OR checksum IS NOT NULL)",
     );
-    let replicas = within!(&mut tx, c => sqlx::query(text).bind(fileserver).bind(&ids)
-        .execute(c).await.map(|done| done.rows_affected()))
-    .doing(doing)?;
+    let replicas = within!(&mut tx, c => sqlx::query(sql).bind(fileserver).bind(&ids)
+        .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
     let flags = flag(&mut tx, fileserver, "missing", chunk).await?;
     tx.commit().await?;
     Ok(replicas + flags)
@@ -197,15 +204,15 @@ async fn flag_changed(db: &Database, fileserver: FileserverId, chunk: &[(Reposit
     Ok(flags)
 }
 
-/// Flags replicas. A change that is flagged and came again gets its later generation, or a verification of the
-/// first one would clear the second unseen.
+/// Flags replicas. A repeated change updates the flag's generation, so that verifying the first
+/// change cannot clear the second.
 async fn flag(
     tx: &mut Tx,
     fileserver: FileserverId,
-    found: &str,
+    kind: &str,
     chunk: &[(RepositoryId, i64)],
 ) -> Result<u64> {
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* inventory::flag, sqlite */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, since) \
          SELECT r.repository_id, r.fileserver_id, $2, s.value->>'generation', (SELECT now FROM clock) \
            FROM json_each($3) AS s JOIN replicas r ON r.repository_id = s.value->>'id' AND r.fileserver_id = $1 \
@@ -226,13 +233,13 @@ async fn flag(
           WHERE inventory.found <> excluded.found \
              OR (excluded.found = 'changed' AND inventory.generation < excluded.generation)",
     );
-    within!(tx, c => sqlx::query(text).bind(fileserver).bind(found).bind(Json(seen(chunk)))
-        .execute(c).await.map(|done| done.rows_affected()))
-    .doing("flagging copies")
+    within!(tx, c => sqlx::query(sql).bind(fileserver).bind(kind).bind(Json(generation_rows(chunk)))
+        .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("flagging replicas")
 }
 
-async fn untracked(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
-    let text = db.engine().text(
+async fn flag_untracked(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
+    let sql = db.engine().sql(
         "/* inventory::untracked, sqlite */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, \
                 since) \
          SELECT s.value->>'id', $1, 'untracked', s.value->>'generation', (SELECT now FROM clock) \
@@ -251,13 +258,13 @@ async fn untracked(db: &Database, fileserver: FileserverId, chunk: &[(Repository
          ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET found = excluded.found, \
             generation = excluded.generation, since = excluded.since WHERE inventory.found <> excluded.found",
     );
-    on_writer!(db, p => sqlx::query(text).bind(fileserver).bind(Json(seen(chunk)))
-        .execute(p).await.map(|done| done.rows_affected()))
-    .doing("flagging untracked copies")
+    on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(Json(generation_rows(chunk)))
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("flagging untracked replicas")
 }
 
-async fn lose(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
-    let text = db.engine().text(
+async fn record_lost_history(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i64)]) -> Result<u64> {
+    let sql = db.engine().sql(
         "/* inventory::lose, sqlite */ INSERT INTO lost_histories (repository_id, fileserver_id, version, since) \
          SELECT s.value->>'id', $1, s.value->>'version', (SELECT now FROM clock) FROM json_each($2) AS s WHERE true \
          ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET version = excluded.version \
@@ -268,14 +275,15 @@ async fn lose(db: &Database, fileserver: FileserverId, chunk: &[(RepositoryId, i
          ON CONFLICT (repository_id, fileserver_id) DO UPDATE SET version = excluded.version \
           WHERE lost_histories.version <> excluded.version",
     );
-    on_writer!(db, p => sqlx::query(text).bind(fileserver).bind(Json(versions(chunk)))
-        .execute(p).await.map(|done| done.rows_affected()))
-    .doing("flagging copies that know more than the database")
+    on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(Json(version_rows(chunk)))
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("flagging replicas ahead of the database")
 }
 
-/// Forgets, of these copies, what was lost and is known again, or was decided.
-async fn regain(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
-    let text = db.engine().text(
+/// Clears the lost-history records of these replicas if the database has caught up or the case was
+/// resolved.
+async fn clear_lost_history(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
+    let sql = db.engine().sql(
         "/* inventory::regain, sqlite */ DELETE FROM lost_histories WHERE fileserver_id = $1 \
             AND repository_id IN (SELECT value FROM json_each($2)) \
             AND version <= COALESCE((SELECT p.version FROM repositories p WHERE p.id = lost_histories.repository_id), version)",
@@ -283,29 +291,29 @@ async fn regain(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u6
             AND repository_id = ANY($2) \
             AND version <= COALESCE((SELECT p.version FROM repositories p WHERE p.id = lost_histories.repository_id), version)",
     );
-    on_writer!(db, p => sqlx::query(text).bind(fileserver).bind(ids)
-        .execute(p).await.map(|done| done.rows_affected()))
-    .doing("forgetting what was lost and is known again")
+    on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(ids)
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("clearing lost-history records")
 }
 
-async fn agree(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
-    let text = db.engine().text(
+async fn clear_flags(db: &Database, fileserver: FileserverId, ids: &Ids) -> Result<u64> {
+    let sql = db.engine().sql(
         "/* inventory::agree, sqlite */ DELETE FROM inventory WHERE fileserver_id = $1 \
             AND repository_id IN (SELECT value FROM json_each($2)) AND found IN ('missing', 'untracked')",
         "/* inventory::agree, postgres */ DELETE FROM inventory WHERE fileserver_id = $1 \
             AND repository_id = ANY($2) AND found IN ('missing', 'untracked')",
     );
-    on_writer!(db, p => sqlx::query(text).bind(fileserver).bind(ids)
-        .execute(p).await.map(|done| done.rows_affected()))
-    .doing("clearing flags of copies that agree")
+    on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(ids)
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("clearing flags of consistent replicas")
 }
 
-/// Flags a copy as changed because a call to it failed as one of a damaged copy does. Its generation is the last
-/// one compared: every verification from now on answers it.
+/// Flags a replica as changed because an RPC failed in a way that suggests corruption. Uses the
+/// last compared generation, so any later verification clears the flag.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn doubt(db: &Database, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
+/// Fails on a database error.
+pub async fn request_verification(db: &Database, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* inventory::doubt */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, since) \
          SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation, (SELECT now FROM clock) \
@@ -314,28 +322,28 @@ pub async fn doubt(db: &Database, repository: RepositoryId, fileserver: Fileserv
          ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
     )
     .bind(repository).bind(fileserver).execute(p).await.map(drop))
-    .doing("flagging a doubtful copy")
+    .sql_context("flagging a replica for verification")
 }
 
-/// A copy that SQL takes for good was seen not to be: it counts as never verified until it was. Others are copied from
-/// rather than it, and none is taken away because of it.
+/// Marks an in-sync replica as unverified after it was seen to be faulty. Until it is verified,
+/// other replicas are preferred as sources and it cannot justify a removal.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn distrust(db: &Database, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
+/// Fails on a database error.
+pub async fn mark_unverified(db: &Database, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* inventory::distrust */ UPDATE replicas SET verified_at = NULL \
           WHERE repository_id = $1 AND fileserver_id = $2 AND in_sync",
     )
     .bind(repository).bind(fileserver).execute(p).await.map(drop))
-    .doing("distrusting a copy")
+    .sql_context("marking a replica as unverified")
 }
 
-/// Untracked copies of repositories that neither a row nor a tombstone knows, counted by fileserver.
+/// Counts, per fileserver, untracked replicas that have neither a repository row nor a tombstone.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn unknown(db: &Database) -> Result<Vec<(String, i64)>> {
+/// Fails on a database error.
+pub async fn count_unknown(db: &Database) -> Result<Vec<(String, i64)>> {
     on!(db, p => sqlx::query_as(
         "/* inventory::unknown */ SELECT f.name, count(*) FROM inventory i JOIN fileservers f ON f.id = i.fileserver_id \
           WHERE i.found = 'untracked' AND NOT EXISTS (SELECT 1 FROM repositories p WHERE p.id = i.repository_id) \
@@ -343,5 +351,5 @@ pub async fn unknown(db: &Database) -> Result<Vec<(String, i64)>> {
           GROUP BY f.name ORDER BY f.name",
     )
     .fetch_all(p).await)
-    .doing("counting copies that nothing knows of")
+    .sql_context("counting replicas of unknown repositories")
 }

@@ -1,56 +1,57 @@
-//! Expiring rights by name, on the database's clock.
+//! Named leases that expire by the database clock.
 //!
-//! A lease is a row and not a session's lock: it outlives a connection, and nobody's
-//! dropped connection takes it away.
-use super::{Database, Doing, Result, on, on_writer};
+//! A lease is a row rather than a session lock, so it survives a dropped connection.
+use super::{Database, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 
-/// A lease that ends so much later than a new one was given before the clock went back. Whoever holds it may be dead, and then
-/// nobody would have it until the clock has caught up; one that lives loses it as when the clock jumps ahead.
-const AHEAD: Millis = 60_000;
+/// A lease that outlasts a new one by this much predates a backward clock step and may be taken
+/// over. Its holder may be dead, which would block the lease until the clock catches up. A live
+/// holder loses it, as after a forward clock step.
+const CLOCK_STEP_THRESHOLD_MS: Millis = 60_000;
 
-/// Takes or renews the lease for `ttl`, which is the same for all who want it; `false` when another holds it.
+/// Acquires or renews a lease for `ttl`, which must be the same for all contenders. Returns `false`
+/// if another holder has it.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn acquire(db: &Database, name: &str, holder: &str, ttl: Millis) -> Result<bool> {
-    let taken = on_writer!(db, p => sqlx::query(
+    let acquired = on_writer!(db, p => sqlx::query(
         "/* leases::acquire */ INSERT INTO leases (name, holder, until) \
          SELECT $1, $2, now + CAST($3 AS BIGINT) FROM clock WHERE true \
          ON CONFLICT (name) DO UPDATE SET holder = excluded.holder, until = excluded.until \
           WHERE leases.holder = excluded.holder OR leases.until < (SELECT now FROM clock) \
              OR leases.until > excluded.until + CAST($4 AS BIGINT)",
     )
-    .bind(name).bind(holder).bind(ttl).bind(AHEAD)
-    .execute(p).await.map(|done| done.rows_affected()))
-    .doing("taking a lease")?;
-    Ok(taken == 1)
+    .bind(name).bind(holder).bind(ttl).bind(CLOCK_STEP_THRESHOLD_MS)
+    .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("acquiring a lease")?;
+    Ok(acquired == 1)
 }
 
-/// Whether somebody holds a lease whose name begins so. They are given for `ttl`: one that ends later than that is from
-/// before the clock went back, and does not count.
+/// Returns whether any lease whose name starts with `prefix` is held. Ignores leases with more than
+/// `ttl` remaining, which predate a backward clock step.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn any(db: &Database, prefix: &str, ttl: Millis) -> Result<bool> {
+/// Fails on a database error.
+pub async fn any_held(db: &Database, prefix: &str, ttl: Millis) -> Result<bool> {
     on!(db, p => sqlx::query_scalar(
         "/* leases::any */ SELECT EXISTS (SELECT 1 FROM leases l, clock c \
           WHERE l.name LIKE CAST($1 AS TEXT) || '%' AND l.until BETWEEN c.now AND c.now + CAST($2 AS BIGINT))",
     )
     .bind(prefix).bind(ttl)
     .fetch_one(p).await)
-    .doing("looking for a lease")
+    .sql_context("checking for a lease")
 }
 
-/// Gives it back, if it is `holder`'s.
+/// Releases the lease if `holder` holds it.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn release(db: &Database, name: &str, holder: &str) -> Result<()> {
     on_writer!(db, p => sqlx::query(
         "/* leases::release */ DELETE FROM leases WHERE name = $1 AND holder = $2",
     )
     .bind(name).bind(holder)
     .execute(p).await.map(drop))
-    .doing("giving back a lease")
+    .sql_context("releasing a lease")
 }

@@ -1,52 +1,53 @@
-//! Limits that a person set at run time: few rows, read in every dispatch round.
+//! Runtime overrides of limits. The table is small and is read in every dispatch round.
 use super::transaction::{Tx, retrying, within};
-use super::{Database, Doing, Result, on};
+use super::{Database, SqlContext, Result, on};
 use crate::model::Millis;
 use sqlx::types::Json;
 
-/// One limit that was set.
+/// One overridden limit.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
-pub struct SetLimit {
+pub struct LimitOverride {
     /// `REPAIR.KEY`, or `fleet.in_flight`.
     pub name: String,
-    /// What it is.
+    /// The override value.
     pub value: i64,
-    /// Who set it.
-    pub who: String,
-    /// When.
+    /// The operator who set it.
+    pub actor: String,
+    /// When it was set.
     pub at: Millis,
-    /// Why.
+    /// The reason given.
     pub reason: Option<String>,
 }
 
-/// All that are set, by name.
+/// Returns all overrides, ordered by name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn all(db: &Database) -> Result<Vec<SetLimit>> {
+/// Fails on a database error.
+pub async fn all(db: &Database) -> Result<Vec<LimitOverride>> {
     on!(db, p => sqlx::query_as(
         "/* limits::all */ SELECT name, value, who, at, reason FROM limits ORDER BY name",
     )
     .fetch_all(p).await)
-    .doing("reading the limits")
+    .sql_context("reading limit overrides")
 }
 
-/// Sets a limit, or gives it back to its file (no value); audited in the same transaction. `false`: it was so already.
+/// Overrides a limit, or restores the file's value if `value` is `None`. Audited in the same
+/// transaction. Returns `false` if nothing changed.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn set(db: &Database, name: &str, value: Option<i64>, who: &str, reason: &str) -> Result<bool> {
-    retrying!(try_set(db, name, value, who, reason).await)
+/// Fails on a database error.
+pub async fn set(db: &Database, name: &str, value: Option<i64>, actor: &str, reason: &str) -> Result<bool> {
+    retrying!(try_set(db, name, value, actor, reason).await)
 }
 
-async fn try_set(db: &Database, name: &str, value: Option<i64>, who: &str, reason: &str) -> Result<bool> {
-    let doing = "setting a limit";
+async fn try_set(db: &Database, name: &str, value: Option<i64>, actor: &str, reason: &str) -> Result<bool> {
+    let context = "setting a limit";
     let mut tx = Tx::begin(db).await?;
     let old: Option<i64> = within!(&mut tx, c => sqlx::query_scalar(
         "/* limits::one */ SELECT value FROM limits WHERE name = $1",
     )
     .bind(name).fetch_optional(c).await)
-    .doing(doing)?;
+    .sql_context(context)?;
     if old == value {
         return Ok(false);
     }
@@ -56,18 +57,18 @@ async fn try_set(db: &Database, name: &str, value: Option<i64>, who: &str, reaso
               WHERE true ON CONFLICT (name) DO UPDATE SET value = excluded.value, who = excluded.who, \
                 at = excluded.at, reason = excluded.reason",
         )
-        .bind(name).bind(value).bind(who).bind(reason).execute(c).await.map(drop)),
+        .bind(name).bind(value).bind(actor).bind(reason).execute(c).await.map(drop)),
         None => within!(&mut tx, c => sqlx::query("/* limits::unset */ DELETE FROM limits WHERE name = $1")
             .bind(name).execute(c).await.map(drop)),
     }
-    .doing(doing)?;
+    .sql_context(context)?;
     let detail = serde_json::json!({ "old": old, "new": value });
     within!(&mut tx, c => sqlx::query(
         "/* limits::audit */ INSERT INTO audit (at, who, what, subject, reason, detail) \
          SELECT now, $1, 'limit.set', $2, $3, $4 FROM clock",
     )
-    .bind(who).bind(name).bind(reason).bind(Json(&detail)).execute(c).await.map(drop))
-    .doing(doing)?;
+    .bind(actor).bind(name).bind(reason).bind(Json(&detail)).execute(c).await.map(drop))
+    .sql_context(context)?;
     tx.commit().await?;
     Ok(true)
 }

@@ -1,110 +1,111 @@
-//! Pauses: what a person holds until a moment, and why. One that is over is as good as none, and is cleared by the next.
-use super::audit::Note;
+//! Goal pauses and health check mutes. Expired entries are ignored, and deleted when the next one
+//! is written.
+use super::audit::PendingAuditEntry;
 use super::transaction::{Tx, within};
-use super::values::Words;
-use super::{Database, Doing, Result, on};
+use super::values::Strings;
+use super::{Database, SqlContext, Result, on};
 use crate::model::Millis;
 use serde::{Deserialize, Serialize};
 
-/// A pause that holds.
+/// An active pause or mute.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, sqlx::FromRow)]
 pub struct Pause {
-    /// `goal:<name>`; `health:<CODE>` for a health code that is muted; `health:GOAL_UNMET:<name>` for the warning that a
-    /// goal is unmet.
+    /// `goal:<name>` for a paused goal, `health:<CODE>` for a muted health code, or
+    /// `health:GOAL_UNMET:<name>` for a muted unmet-goal warning.
     pub name: String,
-    /// Who paused it.
-    pub who: String,
-    /// Why.
+    /// The operator who set it.
+    pub actor: String,
+    /// The reason given.
     pub reason: String,
-    /// Until when; none: until a person ends it.
+    /// Expiry time, or `None` if it lasts until an operator ends it.
     pub until: Option<Millis>,
-    /// Since when.
+    /// When it was set.
     pub at: Millis,
 }
 
 impl Pause {
-    /// The goal that it is about, if it is about one.
+    /// Returns the goal name, if this pauses a goal.
     #[must_use]
     pub fn goal(&self) -> Option<&str> {
         self.name.strip_prefix("goal:")
     }
 
-    /// The health code that it mutes, if it mutes one.
+    /// Returns the health code, if this is a mute.
     #[must_use]
     pub fn code(&self) -> Option<&str> {
         self.name.strip_prefix("health:")
     }
 }
 
-/// The name of a goal's pause.
+/// Returns the key for pausing a goal.
 #[must_use]
-pub fn of_goal(goal: &str) -> String {
+pub fn goal_key(goal: &str) -> String {
     format!("goal:{goal}")
 }
 
-/// The name of a health code's mute.
+/// Returns the key for muting a health code.
 #[must_use]
-pub fn of_code(code: &str) -> String {
+pub fn health_code_key(code: &str) -> String {
     format!("health:{code}")
 }
 
-/// All that hold now, by name.
+/// Returns all active pauses and mutes, ordered by name.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn all(db: &Database) -> Result<Vec<Pause>> {
     on!(db, p => sqlx::query_as(
         "/* pauses::all */ SELECT name, who, reason, until, at FROM pauses \
           WHERE until IS NULL OR until > (SELECT now FROM clock) ORDER BY name LIMIT 10000",
     )
     .fetch_all(p).await)
-    .doing("reading what is paused")
+    .sql_context("reading pauses")
 }
 
-/// Pauses, or changes a pause.
+/// Creates or replaces a pause.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn put(db: &Database, name: &str, who: &str, reason: &str, until: Option<Millis>) -> Result<()> {
+/// Fails on a database error.
+pub async fn put(db: &Database, name: &str, actor: &str, reason: &str, until: Option<Millis>) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
-    clear(&mut tx).await?;
+    delete_expired(&mut tx).await?;
     within!(&mut tx, c => sqlx::query(
         "/* pauses::put */ INSERT INTO pauses (name, who, reason, until, at) \
          SELECT $1, $2, $3, CAST($4 AS BIGINT), now FROM clock WHERE true ON CONFLICT (name) DO UPDATE \
             SET who = excluded.who, reason = excluded.reason, until = excluded.until, at = excluded.at",
     )
-    .bind(name).bind(who).bind(reason).bind(until).execute(c).await.map(drop))
-    .doing("pausing")?;
+    .bind(name).bind(actor).bind(reason).bind(until).execute(c).await.map(drop))
+    .sql_context("pausing")?;
     tx.commit().await
 }
 
-async fn clear(tx: &mut Tx) -> Result<()> {
+async fn delete_expired(tx: &mut Tx) -> Result<()> {
     within!(tx, c => sqlx::query(
         "/* pauses::clear */ DELETE FROM pauses WHERE until <= (SELECT now FROM clock)",
     )
     .execute(c).await.map(drop))
-    .doing("clearing pauses that are over")
+    .sql_context("deleting expired pauses")
 }
 
-/// Ends a pause; whether there was one.
+/// Ends a pause. Returns whether it existed.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn end(db: &Database, name: &str) -> Result<bool> {
     let mut tx = Tx::begin(db).await?;
     let ended = within!(&mut tx, c => sqlx::query(
         "/* pauses::end */ DELETE FROM pauses WHERE name = $1",
     )
-    .bind(name).execute(c).await.map(|done| done.rows_affected()))
-    .doing("ending a pause")?;
+    .bind(name).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("ending a pause")?;
     tx.commit().await?;
     Ok(ended > 0)
 }
 
-/// Ends the pauses of these goals, and the mutes of their warnings.
-pub(super) async fn forget_goals(tx: &mut Tx, goals: &Words) -> Result<()> {
-    clear(tx).await?;
-    let text = tx.engine().text(
+/// Deletes the pauses and warning mutes of these goals.
+pub(super) async fn delete_for_goals(tx: &mut Tx, goals: &Strings) -> Result<()> {
+    delete_expired(tx).await?;
+    let sql = tx.engine().sql(
         "/* pauses::forget_goals, sqlite */ DELETE FROM pauses \
           WHERE (name LIKE 'goal:%' AND substr(name, 6) IN (SELECT value FROM json_each($1))) \
              OR (name LIKE 'health:GOAL_UNMET:%' AND substr(name, 19) IN (SELECT value FROM json_each($1))) \
@@ -114,14 +115,14 @@ pub(super) async fn forget_goals(tx: &mut Tx, goals: &Words) -> Result<()> {
              OR (name LIKE 'health:GOAL_UNMET:%' AND substr(name, 19) = ANY($1)) \
          RETURNING name, who, reason, until, at",
     );
-    let gone: Vec<Pause> = within!(&mut *tx, c => sqlx::query_as(text).bind(goals).fetch_all(c).await)
-        .doing("ending pauses of goals that went")?;
-    for pause in gone {
-        let (what, subject) = match pause.code() {
+    let deleted: Vec<Pause> = within!(&mut *tx, c => sqlx::query_as(sql).bind(goals).fetch_all(c).await)
+        .sql_context("deleting pauses of removed goals")?;
+    for pause in deleted {
+        let (action, subject) = match pause.code() {
             Some(code) => ("health.unmute", code),
             None => ("goal.resume", pause.goal().unwrap_or_default()),
         };
-        Note::of_gone(what, subject, serde_json::json!({ "was": pause })).keep(tx).await?;
+        PendingAuditEntry::for_removed_goal(action, subject, serde_json::json!({ "was": pause })).insert(tx).await?;
     }
     Ok(())
 }

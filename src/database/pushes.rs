@@ -1,87 +1,89 @@
-//! Pushes: opened, renewed, taken over, closed. The row is the repository's write order.
+//! Push rows: open, renew, take over and close. The open row serializes writes to a repository.
 //!
-//! Everybody locks the repository's row first, then its replicas. At most one push of a repository is
-//! open; its epoch is given with it and raised by whoever takes it over, and whoever closes it must
-//! hold that epoch: so a router that was stopped past its lease can close nothing, and acknowledge
-//! nothing. Leases use the database's clock. What was decided is written here and decided elsewhere,
-//! but for the voters, who are chosen within the transaction from what it sees.
+//! The lock order is the repository row, then its replicas. A repository has at most one open push.
+//! The push gets an epoch when it opens, a takeover increments it, and closing requires the current
+//! epoch. A router that stalled past its lease can therefore neither close nor acknowledge the
+//! push. Leases use the database clock.
+//!
+//! This module only stores decisions made elsewhere, except that voters are chosen inside the
+//! opening transaction.
 
 use super::repositories::lock;
 use super::rows;
 use super::transaction::{Tx, retrying, within};
-use super::values::{checksum, word};
-use super::{Database, DatabaseError, Doing, Result, on, on_writer};
+use super::values::{checksum, parse_enum};
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
 use crate::model::checksum::Checksum;
 use crate::model::fleet::{Health, Intent, ReplicaState, Repository};
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::{FileserverId, RackId, RepositoryId};
-use crate::model::push::{Candidate, Chosen, TooFew, choose};
-use crate::model::wire::push::Command;
-use crate::model::{LONGEST_LEASE, Millis};
+use crate::model::push::{VoterCandidate, VoterSelection, QuorumUnavailable, select_voters};
+use crate::model::wire::push::RefCommand;
+use crate::model::{MAX_LEASE_DURATION, Millis};
 use sqlx::types::Json;
 
 mod adopt;
 pub mod barrier;
 mod close;
-mod lately;
-mod settle;
-mod told;
+mod recent;
+mod recovery;
+mod history;
 
 pub use adopt::{
-    Adoption, adopt, adoption, catch_up, fence_all, history_lost, is_history_lost, overtaken, wish_adoption,
+    Adoption, adopt, pending_adoption, advance_epoch, fence_all, repositories_ahead_of_database, is_database_behind, cancel_superseded_adoption, request_adoption,
 };
-pub use close::{Closing, abort, commit};
-pub use lately::{Lately, lately};
-pub use settle::{TakenOver, close_settled, expired, take_over, undecided};
-pub use told::{Told, told};
+pub use close::{PushHandle, abort, commit};
+pub use recent::{RecentPushCounts, recent_counts};
+pub use recovery::{ClaimedPush, close_recovered, expired, take_over, mark_undecided};
+pub use history::{PushRecord, list_history};
 
-/// What an agent tells of an epoch from here on is not believed: none was ever given.
-const HIGHEST_EPOCH: i64 = 1 << 62;
+/// Epochs that agents report at or above this value are ignored as invalid.
+const MAX_EPOCH: i64 = 1 << 62;
 
-/// A replica as a push sees it, with how its agent is called.
+/// A replica and its agent's endpoint, as needed for a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    /// Its fileserver.
+pub struct PushReplica {
+    /// Fileserver ID.
     pub id: FileserverId,
-    /// How that is called.
-    pub end: End,
-    /// Its rack.
+    /// The agent's endpoint.
+    pub endpoint: Endpoint,
+    /// The fileserver's rack.
     pub rack: RackId,
-    /// What the replica may do.
+    /// Replica state.
     pub state: ReplicaState,
-    /// Whether it has the definitive checksum.
+    /// Whether the replica has the authoritative checksum.
     pub in_sync: bool,
-    /// What the operator wants of the fileserver.
+    /// The fileserver's desired state.
     pub intent: Intent,
-    /// What was last seen of it.
+    /// The fileserver's last observed health.
     pub health: Health,
-    /// Whether live replicas there count.
+    /// Whether live replicas on the fileserver count towards the replication factor.
     pub counts: bool,
-    /// Its root is another than the one that held its replicas.
-    pub empty: bool,
+    /// Whether the storage root differs from the one that stored its replicas.
+    pub root_replaced: bool,
 }
 
-impl Place {
-    /// Whether its agent may be asked at all.
+impl PushReplica {
+    /// Whether the agent may be contacted.
     #[must_use]
-    pub fn answers(&self) -> bool {
-        self.health != Health::Offline && !self.empty
+    pub fn is_reachable(&self) -> bool {
+        self.health != Health::Offline && !self.root_replaced
     }
 
-    /// Whether clients read from it, if its agent answers.
+    /// Whether the replica can serve reads when its agent is reachable.
     #[must_use]
-    pub fn is_read(&self) -> bool {
+    pub fn is_readable(&self) -> bool {
         matches!(self.state, ReplicaState::Live | ReplicaState::Leaving) && self.in_sync
     }
 
-    /// Whether it takes pushes: it is read, and its agent may be asked.
+    /// Whether the replica is readable and reachable, and so takes part in pushes.
     #[must_use]
-    pub fn takes_pushes(&self) -> bool {
-        self.is_read() && self.answers()
+    pub fn accepts_pushes(&self) -> bool {
+        self.is_readable() && self.is_reachable()
     }
 
-    fn candidate(&self, ready: &[FileserverId]) -> Candidate {
-        Candidate {
+    fn candidate(&self, ready: &[FileserverId]) -> VoterCandidate {
+        VoterCandidate {
             fileserver: self.id,
             rack: self.rack,
             state: self.state,
@@ -94,7 +96,7 @@ impl Place {
 }
 
 #[derive(sqlx::FromRow)]
-struct PlaceRow {
+struct PushReplicaRow {
     fileserver_id: FileserverId,
     name: String,
     url: String,
@@ -103,61 +105,61 @@ struct PlaceRow {
     in_sync: bool,
     intent: String,
     health: String,
-    counts: bool,
+    counts_for_replication: bool,
     empty_since: Option<Millis>,
 }
 
-impl TryFrom<PlaceRow> for Place {
+impl TryFrom<PushReplicaRow> for PushReplica {
     type Error = DatabaseError;
 
-    fn try_from(row: PlaceRow) -> Result<Self> {
+    fn try_from(row: PushReplicaRow) -> Result<Self> {
         Ok(Self {
             id: row.fileserver_id,
-            end: End { name: row.name, url: row.url },
+            endpoint: Endpoint { name: row.name, url: row.url },
             rack: row.rack_id,
-            state: word(&row.state)?,
+            state: parse_enum(&row.state)?,
             in_sync: row.in_sync,
-            intent: word(&row.intent)?,
-            health: word(&row.health)?,
-            counts: row.counts,
-            empty: row.empty_since.is_some(),
+            intent: parse_enum(&row.intent)?,
+            health: parse_enum(&row.health)?,
+            counts: row.counts_for_replication,
+            root_replaced: row.empty_since.is_some(),
         })
     }
 }
 
-/// Every replica of a repository.
+/// Returns all replicas of a repository.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn places(db: &Database, repository: RepositoryId) -> Result<Vec<Place>> {
-    let rows: Vec<PlaceRow> = on!(db, p => sqlx::query_as(
+/// Fails on a database error.
+pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
+    let rows: Vec<PushReplicaRow> = on!(db, p => sqlx::query_as(
         "/* pushes::places */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent, f.health, \
                 f.counts, f.empty_since \
            FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
     )
     .bind(repository).fetch_all(p).await)
-    .doing("reading where a repository is")?;
-    rows::all(rows)
+    .sql_context("reading a repository's replicas")?;
+    rows::convert_all(rows)
 }
 
-async fn places_within(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<Place>> {
-    let rows: Vec<PlaceRow> = within!(tx, c => sqlx::query_as(
+async fn replicas_in_tx(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<PushReplica>> {
+    let rows: Vec<PushReplicaRow> = within!(tx, c => sqlx::query_as(
         "/* pushes::places_within */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent, \
                 f.health, f.counts, f.empty_since \
            FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
     )
     .bind(repository).fetch_all(c).await)
-    .doing("reading where a repository is")?;
-    rows::all(rows)
+    .sql_context("reading a repository's replicas")?;
+    rows::convert_all(rows)
 }
 
-/// A write lock: nobody pushes meanwhile.
+/// An active write lock, which rejects pushes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct WriteLock {
-    /// Why, for the pusher.
+    /// Reason shown to the client.
     pub reason: String,
-    /// How much longer it holds if nobody renews it.
-    pub left_ms: Millis,
+    /// Time until the lock expires unless renewed.
+    pub remaining_ms: Millis,
 }
 
 /// Remaining lifetimes of a repository's write lock and write barrier; zero or negative if unset.
@@ -175,7 +177,7 @@ const WRITE_GATES: &str = "/* pushes::write_gates */ SELECT COALESCE(write_lock_
 
 impl WriteGates {
     fn lock(&self) -> Option<WriteLock> {
-        (self.lock_ms > 0).then(|| WriteLock { reason: self.reason.clone(), left_ms: self.lock_ms })
+        (self.lock_ms > 0).then(|| WriteLock { reason: self.reason.clone(), remaining_ms: self.lock_ms })
     }
 
     /// A barrier far beyond its lifetime predates a backward clock step and is ignored.
@@ -184,232 +186,235 @@ impl WriteGates {
     }
 }
 
-/// A push that is open, as whoever waits for it sees it.
+/// An open push that blocks later pushes.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
-pub struct Ahead {
-    /// Its number.
+pub struct BlockingPush {
+    /// Push ID.
     pub id: i64,
-    /// Its lease, in what is left of it; negative: anybody may settle it.
+    /// Remaining lease time. If negative, any process may recover the push.
     pub left_ms: Millis,
-    /// Why no rule can decide it.
+    /// Why automatic recovery is impossible, if it is.
     pub undecided: Option<String>,
 }
 
-impl Ahead {
-    /// A lease from before the clock went back is over.
-    fn bounded(self) -> Self {
-        Self { left_ms: if self.left_ms > LONGEST_LEASE { -1 } else { self.left_ms }, ..self }
+impl BlockingPush {
+    /// Treats a lease that predates a backward clock step as expired.
+    fn expire_if_implausible(self) -> Self {
+        Self { left_ms: if self.left_ms > MAX_LEASE_DURATION { -1 } else { self.left_ms }, ..self }
     }
 }
 
-/// What holds a repository's pushes up now.
+/// Conditions that currently block pushes to a repository.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Standing {
-    /// Its write lock.
+pub struct PushBlockers {
+    /// The write lock, if held.
     pub lock: Option<WriteLock>,
     /// Whether a repair holds the write barrier.
     pub paused: bool,
-    /// The push before.
-    pub ahead: Option<Ahead>,
+    /// The open push, if any.
+    pub open_push: Option<BlockingPush>,
 }
 
-/// What is in the way of a push, for one who has not opened it yet.
+/// Returns the conditions that would block a new push.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn standing(db: &Database, repository: RepositoryId) -> Result<Standing> {
-    let doing = "looking at what is in the way of a push";
+/// Fails on a database error.
+pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlockers> {
+    let context = "checking for push blockers";
     let gates: Option<WriteGates> =
-        on!(db, p => sqlx::query_as(WRITE_GATES).bind(repository).fetch_optional(p).await).doing(doing)?;
+        on!(db, p => sqlx::query_as(WRITE_GATES).bind(repository).fetch_optional(p).await).sql_context(context)?;
     let gates = gates.unwrap_or_default();
-    let ahead: Option<Ahead> = on!(db, p => sqlx::query_as(
+    let open_push: Option<BlockingPush> = on!(db, p => sqlx::query_as(
         "/* pushes::ahead */ SELECT id, lease_until - (SELECT now FROM clock) AS left_ms, undecided FROM pushes \
           WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(repository).fetch_optional(p).await)
-    .doing(doing)?;
-    Ok(Standing { lock: gates.lock(), paused: gates.is_paused(), ahead: ahead.map(Ahead::bounded) })
+    .sql_context(context)?;
+    Ok(PushBlockers { lock: gates.lock(), paused: gates.is_paused(), open_push: open_push.map(BlockingPush::expire_if_implausible) })
 }
 
-/// The highest epoch of a repository whose push is over: a fence up to here ends nothing that may still stand.
-/// None: there is no such repository.
+/// Returns the highest closed push epoch, or `None` if the repository does not exist. Fencing up to
+/// this epoch cannot abort a push that may still commit.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn closed_epoch(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
     on!(db, p => sqlx::query_scalar(
         "/* pushes::closed_epoch */ SELECT COALESCE((SELECT u.epoch - 1 FROM pushes u \
                  WHERE u.repository_id = p.id AND u.state = 'open'), p.push_epoch) FROM repositories p WHERE p.id = $1",
     )
     .bind(repository).fetch_optional(p).await)
-    .doing("reading the last closed push")
+    .sql_context("reading the last closed push")
 }
 
-/// What is to be opened.
+/// Parameters for opening a push.
 #[derive(Debug, Clone)]
-pub struct Opening<'a> {
-    /// Of which repository.
+pub struct OpenPushRequest<'a> {
+    /// Repository ID.
     pub repository: RepositoryId,
-    /// Who runs it.
+    /// The coordinating router.
     pub router: &'a str,
-    /// The version that its commands were decided at.
+    /// The version against which the commands were validated.
     pub base_version: i64,
-    /// Those that stand.
-    pub commands: &'a [Command],
-    /// What the checksum becomes.
+    /// The accepted ref updates.
+    pub commands: &'a [RefCommand],
+    /// The checksum after the push.
     pub new: Checksum,
-    /// Fileservers whose copies have its objects.
+    /// Fileservers that have staged the push's objects.
     pub ready: &'a [FileserverId],
-    /// How long it is its router's without a renewal.
+    /// Lease duration.
     pub lease_ms: Millis,
-    /// The highest push epoch that an agent has seen: the push's is above it, also where the database went back.
-    pub above: i64,
+    /// The highest push epoch reported by an agent. The new epoch exceeds it even after a database
+    /// restore.
+    pub min_epoch: i64,
 }
 
-/// A push that is open.
+/// A newly opened push.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Open {
-    /// Its number.
+pub struct OpenPush {
+    /// Push ID.
     pub id: i64,
-    /// Its epoch.
+    /// Push epoch.
     pub epoch: i64,
-    /// The version that it builds on.
+    /// The repository version before the push.
     pub base_version: i64,
-    /// The definitive checksum.
+    /// The authoritative checksum before the push.
     pub base: Checksum,
-    /// What it becomes.
+    /// The checksum after the push.
     pub new: Checksum,
-    /// How many replicas share in its verdict.
-    pub seats: u32,
-    /// Who votes, and who follows.
-    pub chosen: Chosen,
+    /// The voter count from which the write quorum is computed.
+    pub voter_count: u32,
+    /// The voters and followers.
+    pub participants: VoterSelection,
 }
 
-/// What became of the wish to open one.
+/// Result of trying to open a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Opened {
-    /// It is open.
-    Open(Open),
-    /// There is no such repository any more.
+pub enum OpenOutcome {
+    /// The push was opened.
+    Open(OpenPush),
+    /// The repository no longer exists.
     Removed,
-    /// Nobody pushes now.
+    /// The repository is write-locked.
     Locked(WriteLock),
     /// A repair holds the write barrier; retry shortly.
     Paused,
-    /// Another push came in between: references are to be read again.
-    Moved,
-    /// Another push is open: it is waited for, or settled where its lease is over.
-    Busy(Ahead),
-    /// Fewer copies than must agree.
-    TooFew(TooFew),
+    /// Another push committed meanwhile; read the refs again.
+    VersionChanged,
+    /// Another push is open. Wait for it, or recover it if its lease has expired.
+    Busy(BlockingPush),
+    /// Too few replicas are available for a write quorum.
+    NoQuorum(QuorumUnavailable),
 }
 
-/// Opens a push, and chooses its voters.
+/// Opens a push and chooses its voters.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn open(db: &Database, ask: &Opening<'_>) -> Result<Opened> {
-    retrying!(try_open(db, ask).await)
+/// Fails on a database error.
+pub async fn open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOutcome> {
+    retrying!(try_open(db, request).await)
 }
 
-async fn try_open(db: &Database, ask: &Opening<'_>) -> Result<Opened> {
+async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOutcome> {
     let mut tx = Tx::begin(db).await?;
-    let Some(row) = lock(&mut tx, ask.repository).await?.filter(|row| row.removed_at.is_none()) else {
-        return Ok(Opened::Removed);
+    let Some(row) = lock(&mut tx, request.repository).await?.filter(|row| row.removed_at.is_none()) else {
+        return Ok(OpenOutcome::Removed);
     };
-    if let Some(instead) = in_the_way(&mut tx, &row, ask.base_version).await? {
-        return Ok(instead);
+    if let Some(outcome) = check_blockers(&mut tx, &row, request.base_version).await? {
+        return Ok(outcome);
     }
-    let Some(base) = row.checksum.filter(|base| base.key == ask.new.key) else { return Ok(Opened::Moved) };
-    let places = places_within(&mut tx, row.id).await?;
-    let candidates: Vec<Candidate> = places.iter().map(|place| place.candidate(ask.ready)).collect();
-    let chosen = match choose(&candidates, row.seats) {
-        Ok(chosen) => chosen,
-        Err(few) => return Ok(Opened::TooFew(few)),
+    let Some(base) = row.checksum.filter(|base| base.key == request.new.key) else { return Ok(OpenOutcome::VersionChanged) };
+    let replicas = replicas_in_tx(&mut tx, row.id).await?;
+    let candidates: Vec<VoterCandidate> = replicas.iter().map(|replica| replica.candidate(request.ready)).collect();
+    let participants = match select_voters(&candidates, row.voter_count) {
+        Ok(participants) => participants,
+        Err(shortfall) => return Ok(OpenOutcome::NoQuorum(shortfall)),
     };
-    let epoch = raise_epoch(&mut tx, row.id, ask.above).await?;
-    let id = insert(&mut tx, ask, epoch, &chosen.voters).await?;
+    let epoch = next_epoch(&mut tx, row.id, request.min_epoch).await?;
+    let id = insert(&mut tx, request, epoch, &participants.voters).await?;
     tx.commit().await?;
-    let (base_version, new, seats) = (ask.base_version, ask.new, row.seats);
-    Ok(Opened::Open(Open { id, epoch, base_version, base, new, seats, chosen }))
+    let (base_version, new, voter_count) = (request.base_version, request.new, row.voter_count);
+    Ok(OpenOutcome::Open(OpenPush { id, epoch, base_version, base, new, voter_count, participants }))
 }
 
-async fn in_the_way(tx: &mut Tx, row: &Repository, base_version: i64) -> Result<Option<Opened>> {
-    let doing = "looking at what is in the way of a push";
+async fn check_blockers(tx: &mut Tx, row: &Repository, base_version: i64) -> Result<Option<OpenOutcome>> {
+    let context = "checking for push blockers";
     let gates: WriteGates =
-        within!(&mut *tx, c => sqlx::query_as(WRITE_GATES).bind(row.id).fetch_one(c).await).doing(doing)?;
+        within!(&mut *tx, c => sqlx::query_as(WRITE_GATES).bind(row.id).fetch_one(c).await).sql_context(context)?;
     if let Some(lock) = gates.lock() {
-        return Ok(Some(Opened::Locked(lock)));
+        return Ok(Some(OpenOutcome::Locked(lock)));
     }
-    let ahead: Option<Ahead> = within!(tx, c => sqlx::query_as(
+    let open_push: Option<BlockingPush> = within!(tx, c => sqlx::query_as(
         "/* pushes::busy */ SELECT id, lease_until - (SELECT now FROM clock) AS left_ms, undecided FROM pushes \
           WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(row.id).fetch_optional(c).await)
-    .doing(doing)?;
-    let moved = (row.version != base_version).then_some(Opened::Moved);
-    let paused = gates.is_paused().then_some(Opened::Paused);
-    Ok(ahead.map(|ahead| Opened::Busy(ahead.bounded())).or(paused).or(moved))
+    .sql_context(context)?;
+    let moved = (row.version != base_version).then_some(OpenOutcome::VersionChanged);
+    let paused = gates.is_paused().then_some(OpenOutcome::Paused);
+    Ok(open_push.map(|open_push| OpenOutcome::Busy(open_push.expire_if_implausible())).or(paused).or(moved))
 }
 
-/// The next push epoch of a repository whose row is locked, above one that was seen elsewhere.
-async fn raise_epoch(tx: &mut Tx, repository: RepositoryId, above: i64) -> Result<i64> {
+/// Allocates the next push epoch, greater than `min_epoch`. The repository row must be locked.
+async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
         "/* pushes::raise_epoch */ UPDATE repositories \
             SET push_epoch = 1 + CASE WHEN push_epoch < $2 AND $2 < $3 THEN $2 ELSE push_epoch END \
           WHERE id = $1 RETURNING push_epoch",
     )
-    .bind(repository).bind(above).bind(HIGHEST_EPOCH).fetch_one(c).await)
-    .doing("giving a push its epoch")
+    .bind(repository).bind(min_epoch).bind(MAX_EPOCH).fetch_one(c).await)
+    .sql_context("allocating a push epoch")
 }
 
-async fn insert(tx: &mut Tx, ask: &Opening<'_>, epoch: i64, voters: &[FileserverId]) -> Result<i64> {
+async fn insert(tx: &mut Tx, request: &OpenPushRequest<'_>, epoch: i64, voters: &[FileserverId]) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
         "/* pushes::open */ INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, new_checksum, \
                 checksum_key, voters, opened_at, lease_until) \
          SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9 FROM clock RETURNING id",
     )
-    .bind(ask.repository).bind(ask.base_version).bind(epoch).bind(ask.router).bind(Json(ask.commands))
-    .bind(ask.new.sum.to_vec()).bind(ask.new.key).bind(Json(voters)).bind(ask.lease_ms)
+    .bind(request.repository).bind(request.base_version).bind(epoch).bind(request.router).bind(Json(request.commands))
+    .bind(request.new.sum.to_vec()).bind(request.new.key).bind(Json(voters)).bind(request.lease_ms)
     .fetch_one(c).await)
-    .doing("opening a push")
+    .sql_context("opening a push")
 }
 
-/// Renews a push's lease. `false`: it is closed, or another has taken it over.
+/// Renews a push's lease. Returns `false` if the push was closed or taken over.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn renew(db: &Database, id: i64, epoch: i64, lease_ms: Millis) -> Result<bool> {
     let renewed = on_writer!(db, p => sqlx::query(
         "/* pushes::renew */ UPDATE pushes SET lease_until = (SELECT now FROM clock) + $3 \
           WHERE id = $1 AND epoch = $2 AND state = 'open'",
     )
-    .bind(id).bind(epoch).bind(lease_ms).execute(p).await.map(|done| done.rows_affected()))
-    .doing("renewing a push's lease")?;
+    .bind(id).bind(epoch).bind(lease_ms).execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("renewing a push's lease")?;
     Ok(renewed == 1)
 }
 
-/// How a push ended, for one who lost it. None: it is still open, or was pruned long ago.
+/// Returns whether a closed push committed, for a router that lost ownership of it. Returns `None`
+/// if the push is still open or was pruned.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ended(db: &Database, id: i64) -> Result<Option<bool>> {
+/// Fails on a database error.
+pub async fn was_committed(db: &Database, id: i64) -> Result<Option<bool>> {
     let state: Option<String> = on!(db, p => sqlx::query_scalar(
         "/* pushes::ended */ SELECT state FROM pushes WHERE id = $1 AND state <> 'open'",
     )
     .bind(id).fetch_optional(p).await)
-    .doing("reading how a push ended")?;
+    .sql_context("reading a push's outcome")?;
     Ok(state.map(|state| state == "committed"))
 }
 
-/// Whether a push that ended within the last `lately` milliseconds left a copy behind that can be reached, and this goal
-/// was not evaluated since, by an evaluation that can have seen it. Of very many pushes the last ones tell.
+/// Returns whether a push in the last `window_ms` milliseconds left a reachable replica out of sync
+/// that no evaluation of `goal` can have seen yet. Examines only the latest 1,000 pushes.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn any_behind(db: &Database, goal: &str, lately: Millis) -> Result<bool> {
-    // The order of the joins is SQLite's: it would begin with every copy that is not in sync. What a push wrote is seen
-    // from its commit on, a moment after the time that it has: an evaluation that began within a second may have missed it.
+/// Fails on a database error.
+pub async fn any_left_replica_stale(db: &Database, goal: &str, window_ms: Millis) -> Result<bool> {
+    // The join order is fixed because SQLite would start from all out-of-sync replicas. A push
+    // becomes visible at its commit, shortly after its timestamp, so an evaluation that began
+    // within a second may have missed it.
     on!(db, p => sqlx::query_scalar(
         "/* pushes::any_behind */ SELECT EXISTS (SELECT 1 FROM \
             (SELECT repository_id, closed_at FROM pushes \
@@ -419,11 +424,11 @@ pub async fn any_behind(db: &Database, goal: &str, lately: Millis) -> Result<boo
           WHERE r.repository_id = u.repository_id AND NOT r.in_sync AND r.out_of_sync_since >= u.closed_at \
             AND f.id = r.fileserver_id AND f.health <> 'offline')",
     )
-    .bind(goal).bind(lately).fetch_one(p).await)
-    .doing("looking for copies that pushes left behind")
+    .bind(goal).bind(window_ms).fetch_one(p).await)
+    .sql_context("checking for replicas that missed a push")
 }
 
-/// What a row's checksum columns say.
+/// Decodes a push row's checksum columns.
 fn new_checksum(sum: Option<&[u8]>, key: Option<i64>) -> Result<Option<Checksum>> {
     checksum(sum, key)
 }

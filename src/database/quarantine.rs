@@ -1,40 +1,40 @@
-//! What is known of copies that were set aside on disks.
+//! Records of quarantined replicas.
 use super::values::Ids;
-use super::{Database, Doing, Result, on, on_writer};
+use super::{Database, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::QuarantineEntry;
 use sqlx::types::Json;
 
-/// One copy in quarantine.
+/// A quarantined replica.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
-pub struct Quarantined {
-    /// The repository.
+pub struct QuarantinedReplica {
+    /// Repository ID.
     pub repository_id: RepositoryId,
-    /// Where.
+    /// The fileserver that stores it.
     pub fileserver_id: FileserverId,
-    /// Its path below the agent's root.
+    /// Path relative to the agent's storage root.
     pub path: String,
-    /// When it was set aside, or first seen there.
+    /// When it was quarantined or first reported.
     pub since: Millis,
-    /// Why.
+    /// Why it was quarantined.
     pub reason: String,
     /// Bytes on disk.
     pub bytes: i64,
 }
 
-/// Writes down what a fileserver has in quarantine and SQL does not know of: copies that were exchanged for new
-/// ones, and removals whose outcome was never written. Their time begins now, by the database's clock: a fileserver may
-/// have been years behind when it set one aside, and nobody could have seen that copy before it went. Returns how many
-/// were new.
+/// Records quarantine entries that an agent reports and the database lacks: replicas replaced by a
+/// rebuild, and removals whose outcome was never written. Their retention starts now by the
+/// database clock, because a fileserver with a slow clock could otherwise have them purged before
+/// anyone saw them. Returns the number of new entries.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn note(db: &Database, fileserver: FileserverId, found: &[QuarantineEntry]) -> Result<u64> {
-    if found.is_empty() {
+/// Fails on a database error.
+pub async fn record(db: &Database, fileserver: FileserverId, entries: &[QuarantineEntry]) -> Result<u64> {
+    if entries.is_empty() {
         return Ok(0);
     }
-    let text = db.engine().text(
+    let sql = db.engine().sql(
         "/* quarantine::note, sqlite */ INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, \
                 bytes) \
          SELECT value->>'repository', $1, value->>'path', (SELECT now FROM clock), value->>'reason', value->>'bytes' \
@@ -45,22 +45,22 @@ pub async fn note(db: &Database, fileserver: FileserverId, found: &[QuarantineEn
            FROM jsonb_to_recordset($2) AS q (repository BIGINT, path TEXT, reason TEXT, bytes BIGINT) \
          ON CONFLICT DO NOTHING",
     );
-    on_writer!(db, p => sqlx::query(text).bind(fileserver).bind(Json(found))
-        .execute(p).await.map(|done| done.rows_affected()))
-    .doing("noting what is in quarantine")
+    on_writer!(db, p => sqlx::query(sql).bind(fileserver).bind(Json(entries))
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("recording quarantined replicas")
 }
 
-/// The copies of these repositories that were set aside, the last first.
+/// Returns the quarantined replicas of these repositories, newest first.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn of_repositories(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Quarantined>> {
-    let text = db.engine().text(
+/// Fails on a database error.
+pub async fn for_repositories(db: &Database, ids: &[RepositoryId]) -> Result<Vec<QuarantinedReplica>> {
+    let sql = db.engine().sql(
         "/* quarantine::of_repositories, sqlite */ SELECT repository_id, fileserver_id, path, since, reason, bytes \
            FROM quarantine WHERE repository_id IN (SELECT value FROM json_each($1)) ORDER BY since DESC, path",
         "/* quarantine::of_repositories, postgres */ SELECT repository_id, fileserver_id, path, since, reason, bytes \
            FROM quarantine WHERE repository_id = ANY($1) ORDER BY since DESC, path",
     );
     let ids = Ids(ids.iter().map(|id| id.0).collect());
-    on!(db, p => sqlx::query_as(text).bind(&ids).fetch_all(p).await).doing("reading what is in quarantine")
+    on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("reading quarantined replicas")
 }

@@ -1,30 +1,30 @@
-//! Rows that are made anew from what lies on disks. What is there stays as it is.
+//! Rebuilds repository and replica rows from the data on disks. Existing rows are left unchanged.
 
 use super::transaction::{Tx, within};
-use super::values::{Ids, Words, hex};
-use super::{Database, Doing, Result};
+use super::values::{Ids, Strings, hex};
+use super::{Database, SqlContext, Result};
 use crate::model::checksum::Checksum;
 use crate::model::fleet::{ObjectFormat, quorum};
 use crate::model::id::{FileserverId, RepositoryId};
 use sqlx::types::Json;
 use std::collections::BTreeSet;
 
-/// A repository as its copies say that it is.
+/// A repository reconstructed from its replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Restored {
-    /// Its number.
+pub struct RestoredRepository {
+    /// Repository ID.
     pub id: RepositoryId,
-    /// Its name.
+    /// Repository name.
     pub name: String,
-    /// The hash its objects are named by.
+    /// Git object hash algorithm.
     pub object_format: ObjectFormat,
-    /// Wanted copies.
-    pub wanted: u32,
-    /// The highest version that was committed anywhere.
+    /// Replication factor.
+    pub replication_factor: u32,
+    /// The highest version committed on any replica.
     pub version: i64,
-    /// The definitive checksum; none: nobody can say.
+    /// The authoritative checksum, or `None` if it cannot be determined.
     pub checksum: Option<Checksum>,
-    /// Bytes of the largest copy.
+    /// Size of the largest replica in bytes.
     pub bytes: i64,
     /// The highest repair epoch that an agent has seen.
     pub repair_epoch: i64,
@@ -32,74 +32,74 @@ pub struct Restored {
     pub push_epoch: i64,
     /// Whether it had been removed. It is restored as removed, and its retention starts again.
     pub removed: bool,
-    /// Its copies.
-    pub copies: Vec<RestoredCopy>,
+    /// The replicas found.
+    pub replicas: Vec<RestoredReplica>,
 }
 
-/// One copy of it.
+/// A replica found on disk.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct RestoredCopy {
-    /// Where.
+pub struct RestoredReplica {
+    /// The fileserver that stores it.
     pub fileserver_id: FileserverId,
-    /// The version that was committed there.
+    /// Its last committed version.
     pub version: i64,
-    /// Its checksum; none: damaged.
+    /// Its checksum, or `None` if it is corrupt.
     pub checksum: Option<Checksum>,
-    /// Whether that is the definitive one, at the newest version.
+    /// Whether it has the authoritative checksum at the latest version.
     pub in_sync: bool,
     /// Bytes on disk.
     pub bytes: i64,
 }
 
-/// What became of the rows.
+/// Result of restoring a batch of repositories.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Rebuilt {
-    /// Repositories that were made.
-    pub made: Vec<RepositoryId>,
-    /// Repositories whose name another has: they were made under a name of their own, which stands here.
+pub struct RestoreOutcome {
+    /// Repositories that were created.
+    pub created: Vec<RepositoryId>,
+    /// Repositories whose name was taken, with the unique name assigned instead.
     pub renamed: Vec<(RepositoryId, String)>,
 }
 
-/// Makes rows for repositories that have none, in one transaction and by as many statements however many they are. With
-/// `dry` nothing stays, and the answer is what would be made.
+/// Inserts rows for repositories that have none, in one transaction with a fixed number of
+/// statements. With `dry_run`, rolls back and returns what would be created.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn restore(db: &Database, all: &[Restored], dry: bool) -> Result<Rebuilt> {
-    let mut rebuilt = Rebuilt::default();
-    if all.is_empty() {
-        return Ok(rebuilt);
+/// Fails on a database error.
+pub async fn restore(db: &Database, batch: &[RestoredRepository], dry_run: bool) -> Result<RestoreOutcome> {
+    let mut outcome = RestoreOutcome::default();
+    if batch.is_empty() {
+        return Ok(outcome);
     }
     let mut tx = Tx::begin(db).await?;
-    forget_finished(&mut tx, all).await?;
-    let mut known = known_numbers(&mut tx, all).await?;
-    let mut taken = taken_names(&mut tx, all).await?;
-    let (mut repositories, mut copies) = (Vec::new(), Vec::new());
-    for one in all {
-        if !known.insert(one.id) {
+    delete_finished_imports(&mut tx, batch).await?;
+    let mut known = known_ids(&mut tx, batch).await?;
+    let mut taken = taken_names(&mut tx, batch).await?;
+    let (mut repositories, mut replicas) = (Vec::new(), Vec::new());
+    for restored in batch {
+        if !known.insert(restored.id) {
             continue;
         }
-        let mut name = if one.removed { format!("@{}", one.id) } else { one.name.clone() };
+        let mut name = if restored.removed { format!("@{}", restored.id) } else { restored.name.clone() };
         if taken.contains(&name) {
-            // Numbers are given once, so this name is nobody's.
-            name = format!("{name}.{}", one.id);
-            rebuilt.renamed.push((one.id, name.clone()));
+            // IDs are never reused, so this name is unique.
+            name = format!("{name}.{}", restored.id);
+            outcome.renamed.push((restored.id, name.clone()));
         }
         taken.insert(name.clone());
-        rebuilt.made.push(one.id);
-        copies.extend(one.copies.iter().map(|copy| CopyRow::new(one, copy)));
-        repositories.push(RepositoryRow::new(one, name));
+        outcome.created.push(restored.id);
+        replicas.extend(restored.replicas.iter().map(|replica| ReplicaRow::new(restored, replica)));
+        repositories.push(RepositoryRow::new(restored, name));
     }
     if repositories.is_empty() {
-        return Ok(rebuilt);
+        return Ok(outcome);
     }
     insert_repositories(&mut tx, &repositories).await?;
-    insert_replicas(&mut tx, &copies).await?;
-    forget_untracked(&mut tx, &copies).await?;
-    if !dry {
+    insert_replicas(&mut tx, &replicas).await?;
+    clear_untracked_flags(&mut tx, &replicas).await?;
+    if !dry_run {
         tx.commit().await?;
     }
-    Ok(rebuilt)
+    Ok(outcome)
 }
 
 #[derive(serde::Serialize)]
@@ -109,7 +109,7 @@ struct RepositoryRow {
     removed_name: Option<String>,
     object_format: &'static str,
     bytes: i64,
-    wanted: u32,
+    replication_factor: u32,
     version: i64,
     checksum: Option<String>,
     checksum_key: Option<i64>,
@@ -118,25 +118,25 @@ struct RepositoryRow {
 }
 
 impl RepositoryRow {
-    fn new(one: &Restored, name: String) -> Self {
+    fn new(restored: &RestoredRepository, name: String) -> Self {
         Self {
-            id: one.id.0,
+            id: restored.id.0,
             name,
-            removed_name: one.removed.then(|| one.name.clone()),
-            object_format: one.object_format.as_str(),
-            bytes: one.bytes,
-            wanted: one.wanted,
-            version: one.version,
-            checksum: one.checksum.as_ref().map(|sum| hex(&sum.sum)),
-            checksum_key: one.checksum.as_ref().map(|sum| sum.key),
-            push_epoch: one.push_epoch,
-            repair_epoch: one.repair_epoch,
+            removed_name: restored.removed.then(|| restored.name.clone()),
+            object_format: restored.object_format.as_str(),
+            bytes: restored.bytes,
+            replication_factor: restored.replication_factor,
+            version: restored.version,
+            checksum: restored.checksum.as_ref().map(|sum| hex(&sum.sum)),
+            checksum_key: restored.checksum.as_ref().map(|sum| sum.key),
+            push_epoch: restored.push_epoch,
+            repair_epoch: restored.repair_epoch,
         }
     }
 }
 
 #[derive(serde::Serialize)]
-struct CopyRow {
+struct ReplicaRow {
     repository_id: i64,
     state: &'static str,
     fileserver_id: i64,
@@ -147,41 +147,43 @@ struct CopyRow {
     bytes: i64,
 }
 
-impl CopyRow {
-    fn new(repository: &Restored, copy: &RestoredCopy) -> Self {
+impl ReplicaRow {
+    fn new(repository: &RestoredRepository, replica: &RestoredReplica) -> Self {
         Self {
             repository_id: repository.id.0,
             state: if repository.removed { "removing" } else { "live" },
-            fileserver_id: copy.fileserver_id.0,
-            version: copy.version,
-            checksum: copy.checksum.as_ref().map(|sum| hex(&sum.sum)),
-            checksum_key: copy.checksum.as_ref().map(|sum| sum.key),
-            in_sync: copy.in_sync,
-            bytes: copy.bytes,
+            fileserver_id: replica.fileserver_id.0,
+            version: replica.version,
+            checksum: replica.checksum.as_ref().map(|sum| hex(&sum.sum)),
+            checksum_key: replica.checksum.as_ref().map(|sum| sum.key),
+            in_sync: replica.in_sync,
+            bytes: replica.bytes,
         }
     }
 }
 
-/// A database that went back believes that the imports of finished repositories are still under way.
-async fn forget_finished(tx: &mut Tx, all: &[Restored]) -> Result<()> {
-    let text = tx.engine().text(
+/// Deletes the import rows of completed repositories. A restored database may still list them as in
+/// progress.
+async fn delete_finished_imports(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<()> {
+    let sql = tx.engine().sql(
         "/* rebuild::finished, sqlite */ DELETE FROM imports WHERE id IN (SELECT value FROM json_each($1))",
         "/* rebuild::finished, postgres */ DELETE FROM imports WHERE id = ANY($1)",
     );
-    let ids = Ids(all.iter().filter(|one| is_finished(one)).map(|one| one.id.0).collect());
-    within!(tx, c => sqlx::query(text).bind(&ids).execute(c).await.map(drop))
-        .doing("forgetting imports that were finished")
+    let ids = Ids(batch.iter().filter(|restored| is_finished(restored)).map(|restored| restored.id.0).collect());
+    within!(tx, c => sqlx::query(sql).bind(&ids).execute(c).await.map(drop))
+        .sql_context("deleting completed imports")
 }
 
-/// Whether it is a repository, and no import that broke off when some of its copies were there.
-fn is_finished(one: &Restored) -> bool {
-    let whole = one.copies.iter().filter(|copy| copy.in_sync).count();
-    one.version > 1 || whole >= quorum(one.wanted) as usize
+/// Whether this is a complete repository rather than an interrupted import.
+fn is_finished(restored: &RestoredRepository) -> bool {
+    let healthy = restored.replicas.iter().filter(|replica| replica.in_sync).count();
+    restored.version > 1 || healthy >= quorum(restored.replication_factor) as usize
 }
 
-/// Those with a row, a tombstone, or an import under way: the disks are not asked what they are.
-async fn known_numbers(tx: &mut Tx, all: &[Restored]) -> Result<BTreeSet<RepositoryId>> {
-    let text = tx.engine().text(
+/// Returns the IDs that already have a repository row, a tombstone or an import in progress. Disk
+/// contents are ignored for these.
+async fn known_ids(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<BTreeSet<RepositoryId>> {
+    let sql = tx.engine().sql(
         "/* rebuild::known_numbers, sqlite */ SELECT id FROM repositories WHERE id IN (SELECT value FROM json_each($1)) \
          UNION SELECT repository_id FROM tombstones WHERE repository_id IN (SELECT value FROM json_each($1)) \
          UNION SELECT id FROM imports WHERE id IN (SELECT value FROM json_each($1))",
@@ -189,29 +191,29 @@ async fn known_numbers(tx: &mut Tx, all: &[Restored]) -> Result<BTreeSet<Reposit
          UNION SELECT repository_id FROM tombstones WHERE repository_id = ANY($1) \
          UNION SELECT id FROM imports WHERE id = ANY($1)",
     );
-    let ids = Ids(all.iter().map(|one| one.id.0).collect());
-    let known: Vec<RepositoryId> = within!(tx, c => sqlx::query_scalar(text).bind(&ids).fetch_all(c).await)
-        .doing("looking for repositories' rows")?;
+    let ids = Ids(batch.iter().map(|restored| restored.id.0).collect());
+    let known: Vec<RepositoryId> = within!(tx, c => sqlx::query_scalar(sql).bind(&ids).fetch_all(c).await)
+        .sql_context("checking for existing repository IDs")?;
     Ok(known.into_iter().collect())
 }
 
-/// Those of their names that somebody has.
-async fn taken_names(tx: &mut Tx, all: &[Restored]) -> Result<BTreeSet<String>> {
-    let text = tx.engine().text(
+/// Returns the names that are already in use.
+async fn taken_names(tx: &mut Tx, batch: &[RestoredRepository]) -> Result<BTreeSet<String>> {
+    let sql = tx.engine().sql(
         "/* rebuild::taken_names, sqlite */ SELECT name FROM repositories \
           WHERE name IN (SELECT value FROM json_each($1)) \
          UNION SELECT name FROM imports WHERE name IN (SELECT value FROM json_each($1))",
         "/* rebuild::taken_names, postgres */ SELECT name FROM repositories WHERE name = ANY($1) \
          UNION SELECT name FROM imports WHERE name = ANY($1)",
     );
-    let names = Words(all.iter().map(|one| one.name.clone()).collect());
-    let taken: Vec<String> = within!(tx, c => sqlx::query_scalar(text).bind(&names).fetch_all(c).await)
-        .doing("looking which names are taken")?;
+    let names = Strings(batch.iter().map(|restored| restored.name.clone()).collect());
+    let taken: Vec<String> = within!(tx, c => sqlx::query_scalar(sql).bind(&names).fetch_all(c).await)
+        .sql_context("checking for names in use")?;
     Ok(taken.into_iter().collect())
 }
 
 async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> {
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* rebuild::repositories, sqlite */ INSERT INTO repositories (id, name, object_format, bytes, wanted, seats, \
                 version, checksum, checksum_key, push_epoch, repair_epoch, removed_name, removed_at, created_at) \
          SELECT value->>'id', value->>'name', value->>'object_format', value->>'bytes', value->>'wanted', \
@@ -226,12 +228,12 @@ async fn insert_repositories(tx: &mut Tx, rows: &[RepositoryRow]) -> Result<()> 
            FROM jsonb_to_recordset($1) AS n (id BIGINT, name TEXT, object_format TEXT, bytes BIGINT, wanted BIGINT, \
                 version BIGINT, checksum TEXT, checksum_key BIGINT, push_epoch BIGINT, repair_epoch BIGINT, removed_name TEXT)",
     );
-    within!(tx, c => sqlx::query(text).bind(Json(rows)).execute(c).await.map(drop))
-        .doing("making repositories' rows anew")
+    within!(tx, c => sqlx::query(sql).bind(Json(rows)).execute(c).await.map(drop))
+        .sql_context("restoring repository rows")
 }
 
-async fn insert_replicas(tx: &mut Tx, rows: &[CopyRow]) -> Result<()> {
-    let text = tx.engine().text(
+async fn insert_replicas(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
+    let sql = tx.engine().sql(
         "/* rebuild::replicas, sqlite */ INSERT INTO replicas (repository_id, fileserver_id, state, version, checksum, \
                 checksum_key, in_sync, out_of_sync_since, bytes, state_since) \
          SELECT value->>'repository_id', value->>'fileserver_id', value->>'state', value->>'version', \
@@ -246,13 +248,13 @@ async fn insert_replicas(tx: &mut Tx, rows: &[CopyRow]) -> Result<()> {
            FROM jsonb_to_recordset($1) AS n (repository_id BIGINT, fileserver_id BIGINT, version BIGINT, checksum TEXT, \
                 checksum_key BIGINT, in_sync BOOLEAN, bytes BIGINT, state TEXT)",
     );
-    within!(tx, c => sqlx::query(text).bind(Json(rows)).execute(c).await.map(drop))
-        .doing("making replicas' rows anew")
+    within!(tx, c => sqlx::query(sql).bind(Json(rows)).execute(c).await.map(drop))
+        .sql_context("restoring replica rows")
 }
 
-/// What has a row now is no copy that nobody knows.
-async fn forget_untracked(tx: &mut Tx, rows: &[CopyRow]) -> Result<()> {
-    let text = tx.engine().text(
+/// Clears the `untracked` flags of restored replicas.
+async fn clear_untracked_flags(tx: &mut Tx, rows: &[ReplicaRow]) -> Result<()> {
+    let sql = tx.engine().sql(
         "/* rebuild::tracked, sqlite */ DELETE FROM inventory WHERE found = 'untracked' \
             AND (repository_id, fileserver_id) IN \
                 (SELECT value->>'repository_id', value->>'fileserver_id' FROM json_each($1))",
@@ -260,18 +262,18 @@ async fn forget_untracked(tx: &mut Tx, rows: &[CopyRow]) -> Result<()> {
           USING jsonb_to_recordset($1) AS n (repository_id BIGINT, fileserver_id BIGINT) \
           WHERE i.repository_id = n.repository_id AND i.fileserver_id = n.fileserver_id AND i.found = 'untracked'",
     );
-    within!(tx, c => sqlx::query(text).bind(Json(rows)).execute(c).await.map(drop))
-        .doing("forgetting that copies were not known")
+    within!(tx, c => sqlx::query(sql).bind(Json(rows)).execute(c).await.map(drop))
+        .sql_context("clearing untracked flags")
 }
 
-/// Sees to it that no number up to this one is given again.
+/// Ensures that no repository ID up to `highest` is allocated again.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn never_again(db: &Database, highest: RepositoryId) -> Result<()> {
+/// Fails on a database error.
+pub async fn reserve_ids_through(db: &Database, highest: RepositoryId) -> Result<()> {
     super::on_writer!(db, p => sqlx::query(
         "/* rebuild::never_again */ UPDATE counters SET value = $1 WHERE name = 'repository_id' AND value < $1",
     )
     .bind(highest).execute(p).await.map(drop))
-    .doing("raising the highest number of a repository")
+    .sql_context("advancing the repository ID counter")
 }

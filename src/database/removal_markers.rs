@@ -1,11 +1,11 @@
-//! Outbox of [`RemovalMarker`]s. A removal or undelete adds one row per replica in its own transaction, and the row
-//! is deleted once the agent has stored the marker.
+//! Outbox of [`RemovalMarker`]s. A removal or undelete adds one row per replica in its own
+//! transaction, and the row is deleted once the agent has stored the marker.
 
 use super::transaction::{Tx, within};
-use super::{Database, Doing, Result, on, on_writer};
+use super::{Database, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 use crate::model::contents::RemovalMarker;
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::{FileserverId, RepositoryId};
 use std::ops::RangeInclusive;
 
@@ -20,13 +20,13 @@ pub struct PendingMarker {
     /// The fileserver of the replica.
     pub fileserver: FileserverId,
     /// That fileserver's agent.
-    pub agent: End,
+    pub agent: Endpoint,
     /// The marker to store.
     pub marker: RemovalMarker,
 }
 
-/// Queues a marker for every replica. Call it while `removed_at` is set: after a removal, before an undelete. An
-/// undelete is then dated after its removal even if the clock has stepped back.
+/// Queues a marker for every replica. Call it while `removed_at` is set: after a removal, before an
+/// undelete. An undelete is then dated after its removal even if the clock has stepped back.
 pub(super) async fn enqueue(tx: &mut Tx, id: RepositoryId, removed: bool) -> Result<()> {
     within!(tx, c => sqlx::query(
         "/* removal_markers::enqueue */ INSERT INTO removal_markers \
@@ -38,10 +38,11 @@ pub(super) async fn enqueue(tx: &mut Tx, id: RepositoryId, removed: bool) -> Res
             SET removed = excluded.removed, changed_at = excluded.changed_at, version = excluded.version",
     )
     .bind(id).bind(removed).execute(c).await.map(drop))
-    .doing("queueing removal markers")
+    .sql_context("queueing removal markers")
 }
 
-/// Returns the markers for online fileservers of the first few repositories in `ids` that have any, by repository.
+/// Returns the markers for online fileservers of the first few repositories in `ids` that have any,
+/// by repository.
 ///
 /// # Errors
 /// When the database fails.
@@ -57,11 +58,11 @@ pub async fn pending(db: &Database, ids: RangeInclusive<RepositoryId>) -> Result
           ORDER BY repository_id",
     )
     .bind(*ids.start()).bind(*ids.end()).bind(BATCH).fetch_all(p).await)
-    .doing("reading pending removal markers")?;
+    .sql_context("reading pending removal markers")?;
     let markers =
         rows.into_iter().map(|(repository, fileserver, name, url, removed, changed_at, version)| {
             let marker = RemovalMarker { removed, changed_at, version };
-            PendingMarker { repository, fileserver, agent: End { name, url }, marker }
+            PendingMarker { repository, fileserver, agent: Endpoint { name, url }, marker }
         });
     Ok(markers.collect())
 }
@@ -77,7 +78,7 @@ pub async fn acknowledge(db: &Database, delivered: &PendingMarker) -> Result<()>
     )
     .bind(delivered.repository).bind(delivered.fileserver).bind(delivered.marker.changed_at)
     .bind(delivered.marker.removed).execute(p).await.map(drop))
-    .doing("acknowledging a removal marker")
+    .sql_context("acknowledging a removal marker")
 }
 
 /// Deletes markers whose replica no longer exists, for example because its fileserver was lost.
@@ -91,5 +92,5 @@ pub async fn prune(db: &Database) -> Result<()> {
             AND r.fileserver_id = removal_markers.fileserver_id) IS NULL",
     )
     .execute(p).await.map(drop))
-    .doing("pruning removal markers")
+    .sql_context("pruning removal markers")
 }

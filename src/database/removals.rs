@@ -1,52 +1,53 @@
-//! Taking one replica away, in the write order: intent before the disk is touched, outcome after.
+//! Two-phase removal of a replica: the intent is recorded before the disk is touched, and the
+//! outcome afterwards.
 //!
-//! The intent is one transaction: it locks the repository's row at the version that the other
-//! copies' checksums were taken at, demands that no push is open and that as many others as are
-//! wanted still count and are in sync, and marks the replica. From then on it neither reads nor
-//! votes, and whoever meets it so takes it for maybe gone.
-use super::replicas::{Recorded, guard};
+//! The intent transaction locks the repository row at the version of the other replicas' checksums.
+//! It requires that no push is open and that enough other countable replicas are in sync, then
+//! marks the replica. From then on the replica serves no reads, does not vote, and must be treated
+//! as possibly deleted.
+use super::replicas::{WriteOutcome, lock_and_check};
 use super::repositories::lock;
 use super::transaction::{Tx, retrying, within};
 use super::values::Ids;
-use super::{Database, Doing, Result};
+use super::{Database, SqlContext, Result};
 use crate::model::checksum::Checksum;
 use crate::model::id::{FileserverId, RepositoryId};
 
-/// What became of an intent.
+/// Result of recording a removal intent. Only `Marked` writes anything.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Begun {
-    /// The replica is marked removing.
+pub enum RemovalDecision {
+    /// The replica is now in state `removing`.
     Marked,
-    /// Something was pushed meanwhile, a push is open, or the repository was removed: nothing was written.
-    Moved,
-    /// The attempt's epoch is not the repository's highest any more: nothing was written.
-    OldEpoch,
-    /// Fewer others than are wanted are good: nothing was written.
-    Needed {
-        /// Others that are.
+    /// The version changed, a push is open, or the repository was removed.
+    RepositoryChanged,
+    /// A newer attempt has superseded this epoch.
+    StaleEpoch,
+    /// The removal would leave the repository under-replicated.
+    StillNeeded {
+        /// Number of other healthy replicas.
         others: i64,
-        /// How many are wanted.
-        wanted: u32,
+        /// Replication factor.
+        replication_factor: u32,
     },
-    /// There is no such replica, or it is not live or leaving: nothing was written.
-    Gone,
+    /// The replica does not exist, or is neither live nor leaving.
+    NotFound,
 }
 
-/// Writes the intent to remove a replica. `vouching`: the others whose agents said, at this version, that they
-/// hold the definitive checksum.
+/// Records the intent to remove a replica. `confirmed` lists the other replicas whose agents
+/// reported the authoritative checksum at `version`.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn begin(
     db: &Database,
     repository: RepositoryId,
     from: FileserverId,
     version: i64,
     epoch: i64,
-    vouching: &[FileserverId],
-) -> Result<Begun> {
-    let vouching = Ids(vouching.iter().filter(|id| **id != from).map(|id| id.0).collect());
-    retrying!(try_begin(db, repository, from, version, epoch, &vouching).await)
+    confirmed: &[FileserverId],
+) -> Result<RemovalDecision> {
+    let confirmed = Ids(confirmed.iter().filter(|id| **id != from).map(|id| id.0).collect());
+    retrying!(try_begin(db, repository, from, version, epoch, &confirmed).await)
 }
 
 async fn try_begin(
@@ -55,34 +56,34 @@ async fn try_begin(
     from: FileserverId,
     version: i64,
     epoch: i64,
-    vouching: &Ids,
-) -> Result<Begun> {
+    confirmed: &Ids,
+) -> Result<RemovalDecision> {
     let mut tx = Tx::begin(db).await?;
-    let row = match guard(&mut tx, repository, Some(version), epoch).await? {
+    let row = match lock_and_check(&mut tx, repository, Some(version), epoch).await? {
         Ok(row) => row,
-        Err(Recorded::OldEpoch) => return Ok(Begun::OldEpoch),
-        Err(_) => return Ok(Begun::Moved),
+        Err(WriteOutcome::StaleEpoch) => return Ok(RemovalDecision::StaleEpoch),
+        Err(_) => return Ok(RemovalDecision::RepositoryChanged),
     };
-    let others = good(&mut tx, repository, vouching).await?;
-    if others < i64::from(row.wanted) {
-        return Ok(Begun::Needed { others, wanted: row.wanted });
+    let others = count_healthy(&mut tx, repository, confirmed).await?;
+    if others < i64::from(row.replication_factor) {
+        return Ok(RemovalDecision::StillNeeded { others, replication_factor: row.replication_factor });
     }
     let marked = within!(&mut tx, c => sqlx::query(
         "/* removals::begin */ UPDATE replicas SET state = 'removing', state_since = (SELECT now FROM clock) \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state IN ('live', 'leaving')",
     )
-    .bind(repository).bind(from).execute(c).await.map(|done| done.rows_affected()))
-    .doing("marking a replica that goes")?;
+    .bind(repository).bind(from).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("marking a replica for removal")?;
     if marked != 1 {
-        return Ok(Begun::Gone);
+        return Ok(RemovalDecision::NotFound);
     }
     tx.commit().await?;
-    Ok(Begun::Marked)
+    Ok(RemovalDecision::Marked)
 }
 
-/// Of these replicas, how many stay, count and are in sync, on fileservers that are there.
-pub(super) async fn good(tx: &mut Tx, repository: RepositoryId, among: &Ids) -> Result<i64> {
-    let text = tx.engine().text(
+/// Counts the replicas in `among` that are live, countable, in sync and reachable.
+pub(super) async fn count_healthy(tx: &mut Tx, repository: RepositoryId, among: &Ids) -> Result<i64> {
+    let sql = tx.engine().sql(
         "/* removals::good, sqlite */ SELECT count(*) FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id \
           WHERE r.repository_id = $1 AND r.fileserver_id IN (SELECT value FROM json_each($2)) \
             AND r.state = 'live' AND r.in_sync AND f.counts AND f.health <> 'offline' AND f.empty_since IS NULL",
@@ -90,81 +91,81 @@ pub(super) async fn good(tx: &mut Tx, repository: RepositoryId, among: &Ids) -> 
           WHERE r.repository_id = $1 AND r.fileserver_id = ANY($2) \
             AND r.state = 'live' AND r.in_sync AND f.counts AND f.health <> 'offline' AND f.empty_since IS NULL",
     );
-    within!(tx, c => sqlx::query_scalar(text).bind(repository).bind(among).fetch_one(c).await)
-        .doing("counting the copies that stay")
+    within!(tx, c => sqlx::query_scalar(sql).bind(repository).bind(among).fetch_one(c).await)
+        .sql_context("counting remaining healthy replicas")
 }
 
-/// Takes an intent back whose copy still stands at its place and is needed: it is leaving, with the checksum that its
-/// agent said at this version.
+/// Cancels the removal of a replica that is still on disk and is needed. The replica becomes
+/// `leaving`, with the checksum that its agent reported at `version`.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn take_back(
+/// Fails on a database error.
+pub async fn cancel(
     db: &Database,
     repository: RepositoryId,
-    at: FileserverId,
+    fileserver: FileserverId,
     version: i64,
     epoch: i64,
     checksum: &Checksum,
-) -> Result<Recorded> {
-    retrying!(try_take_back(db, repository, at, version, epoch, checksum).await)
+) -> Result<WriteOutcome> {
+    retrying!(try_cancel(db, repository, fileserver, version, epoch, checksum).await)
 }
 
-async fn try_take_back(
+async fn try_cancel(
     db: &Database,
     repository: RepositoryId,
-    at: FileserverId,
+    fileserver: FileserverId,
     version: i64,
     epoch: i64,
     checksum: &Checksum,
-) -> Result<Recorded> {
+) -> Result<WriteOutcome> {
     let mut tx = Tx::begin(db).await?;
-    let row = match guard(&mut tx, repository, Some(version), epoch).await? {
+    let row = match lock_and_check(&mut tx, repository, Some(version), epoch).await? {
         Ok(row) => row,
-        Err(refused) => return Ok(refused),
+        Err(rejection) => return Ok(rejection),
     };
     let in_sync = row.checksum.as_ref() == Some(checksum);
-    let back = within!(&mut tx, c => sqlx::query(
+    let updated = within!(&mut tx, c => sqlx::query(
         "/* removals::take_back */ UPDATE replicas SET state = 'leaving', state_since = (SELECT now FROM clock), \
            checksum = $4, checksum_key = $5, in_sync = $6, version = CASE WHEN $6 THEN $3 ELSE version END, \
            out_of_sync_since = CASE WHEN $6 THEN NULL \
                                     ELSE COALESCE(out_of_sync_since, (SELECT now FROM clock)) END \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'removing'",
     )
-    .bind(repository).bind(at).bind(version).bind(checksum.sum.to_vec()).bind(checksum.key).bind(in_sync)
-    .execute(c).await.map(|done| done.rows_affected()))
-    .doing("taking a removal back")?;
-    if back != 1 {
-        return Ok(Recorded::Moved);
+    .bind(repository).bind(fileserver).bind(version).bind(checksum.sum.to_vec()).bind(checksum.key).bind(in_sync)
+    .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("cancelling a replica removal")?;
+    if updated != 1 {
+        return Ok(WriteOutcome::RepositoryChanged);
     }
     tx.commit().await?;
-    Ok(Recorded::Written)
+    Ok(WriteOutcome::Written)
 }
 
-/// A copy that was set aside at its agent.
+/// Details of a replica that its agent moved to quarantine.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct SetAside {
-    /// Its path below the agent's root.
+pub struct QuarantineRecord {
+    /// Path relative to the agent's storage root.
     pub path: String,
     /// Bytes on disk.
     pub bytes: i64,
-    /// Why.
+    /// Why it was quarantined.
     pub reason: String,
 }
 
-/// Writes the outcome: the replica's row is gone, and what was set aside is known. `None`: nothing was there.
-/// Also of a repository that was removed meanwhile.
+/// Completes a removal: deletes the replica row and records the quarantine entry, which is `None`
+/// if nothing was on disk. Also works if the repository was removed meanwhile.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn finish(
     db: &Database,
     repository: RepositoryId,
     from: FileserverId,
     epoch: i64,
-    aside: Option<&SetAside>,
-) -> Result<Recorded> {
-    retrying!(try_finish(db, repository, from, epoch, aside).await)
+    quarantined: Option<&QuarantineRecord>,
+) -> Result<WriteOutcome> {
+    retrying!(try_finish(db, repository, from, epoch, quarantined).await)
 }
 
 async fn try_finish(
@@ -172,51 +173,51 @@ async fn try_finish(
     repository: RepositoryId,
     from: FileserverId,
     epoch: i64,
-    aside: Option<&SetAside>,
-) -> Result<Recorded> {
+    quarantined: Option<&QuarantineRecord>,
+) -> Result<WriteOutcome> {
     let mut tx = Tx::begin(db).await?;
     match lock(&mut tx, repository).await? {
         Some(row) if row.repair_epoch == epoch => {}
-        Some(_) => return Ok(Recorded::OldEpoch),
-        None => return Ok(Recorded::Moved),
+        Some(_) => return Ok(WriteOutcome::StaleEpoch),
+        None => return Ok(WriteOutcome::RepositoryChanged),
     }
-    let gone = forget(&mut tx, repository, from).await?;
-    if gone != 1 {
-        return Ok(Recorded::Moved);
+    let deleted = delete_replica(&mut tx, repository, from).await?;
+    if deleted != 1 {
+        return Ok(WriteOutcome::RepositoryChanged);
     }
-    if let Some(aside) = aside {
-        keep(&mut tx, repository, from, aside).await?;
+    if let Some(quarantined) = quarantined {
+        record_quarantine(&mut tx, repository, from, quarantined).await?;
     }
-    forget_flags(&mut tx, repository, from).await?;
+    clear_inventory_flags(&mut tx, repository, from).await?;
     tx.commit().await?;
-    Ok(Recorded::Written)
+    Ok(WriteOutcome::Written)
 }
 
-/// Deletes the row of a replica whose removal was begun; how many there were.
-pub(super) async fn forget(tx: &mut Tx, repository: RepositoryId, from: FileserverId) -> Result<u64> {
+/// Deletes the replica row if it is in state `removing`. Returns the number of rows deleted.
+pub(super) async fn delete_replica(tx: &mut Tx, repository: RepositoryId, from: FileserverId) -> Result<u64> {
     within!(tx, c => sqlx::query(
         "/* removals::forget */ DELETE FROM replicas \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'removing'",
     )
-    .bind(repository).bind(from).execute(c).await.map(|done| done.rows_affected()))
-    .doing("forgetting a replica that went")
+    .bind(repository).bind(from).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("deleting a removed replica")
 }
 
-/// Whatever an inventory said of this place was said of what stood there before.
-pub(super) async fn forget_flags(tx: &mut Tx, repository: RepositoryId, from: FileserverId) -> Result<()> {
+/// Clears inventory flags, which refer to the removed replica.
+pub(super) async fn clear_inventory_flags(tx: &mut Tx, repository: RepositoryId, from: FileserverId) -> Result<()> {
     within!(tx, c => sqlx::query(
         "/* removals::forget_flags */ DELETE FROM inventory WHERE repository_id = $1 AND fileserver_id = $2",
     )
     .bind(repository).bind(from).execute(c).await.map(drop))
-    .doing("forgetting what was seen of a replica that went")
+    .sql_context("clearing a removed replica's inventory flags")
 }
 
-async fn keep(tx: &mut Tx, repository: RepositoryId, at: FileserverId, aside: &SetAside) -> Result<()> {
+async fn record_quarantine(tx: &mut Tx, repository: RepositoryId, fileserver: FileserverId, quarantined: &QuarantineRecord) -> Result<()> {
     within!(tx, c => sqlx::query(
         "/* removals::keep */ INSERT INTO quarantine (repository_id, fileserver_id, path, since, reason, bytes) \
          SELECT $1, $2, $3, now, $4, $5 FROM clock WHERE true ON CONFLICT DO NOTHING",
     )
-    .bind(repository).bind(at).bind(&aside.path).bind(&aside.reason).bind(aside.bytes)
+    .bind(repository).bind(fileserver).bind(&quarantined.path).bind(&quarantined.reason).bind(quarantined.bytes)
     .execute(c).await.map(drop))
-    .doing("noting a copy that was set aside")
+    .sql_context("recording a quarantined replica")
 }

@@ -1,46 +1,46 @@
-//! The texts of the repairs that run, for a start that finds a wrong file.
+//! Stores the active repair definitions, as a fallback when a file is invalid at startup.
 use super::transaction::{Tx, retrying, within};
-use super::{Database, Doing, Result, on};
+use super::{Database, SqlContext, Result, on};
 use std::collections::BTreeMap;
 
-/// Those that ran last, by name.
+/// Returns the last active definitions by repair name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn texts(db: &Database) -> Result<BTreeMap<String, String>> {
+/// Fails on a database error.
+pub async fn definitions(db: &Database) -> Result<BTreeMap<String, String>> {
     let rows: Vec<(String, String)> = on!(db, p => sqlx::query_as(
         "/* repairs::texts */ SELECT repair, text FROM repair_texts",
     )
     .fetch_all(p).await)
-    .doing("reading which repairs ran")?;
+    .sql_context("reading repair definitions")?;
     Ok(rows.into_iter().collect())
 }
 
-/// Keeps these, by name, and no others. Where they are there already nothing is written.
+/// Replaces the stored definitions. Writes nothing if they are unchanged.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn keep(db: &Database, kept: &BTreeMap<String, String>) -> Result<()> {
-    if texts(db).await? == *kept {
+/// Fails on a database error.
+pub async fn store(db: &Database, active: &BTreeMap<String, String>) -> Result<()> {
+    if definitions(db).await? == *active {
         return Ok(());
     }
-    retrying!(try_keep(db, kept).await)
+    retrying!(try_store(db, active).await)
 }
 
-async fn try_keep(db: &Database, kept: &BTreeMap<String, String>) -> Result<()> {
-    let doing = "keeping which repairs run";
+async fn try_store(db: &Database, active: &BTreeMap<String, String>) -> Result<()> {
+    let context = "storing repair definitions";
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query("/* repairs::forget */ DELETE FROM repair_texts")
         .execute(c).await.map(drop))
-    .doing(doing)?;
-    for (repair, text) in kept {
-        // Another controller may have written its own since.
+    .sql_context(context)?;
+    for (repair, definition) in active {
+        // Another controller may have inserted the row concurrently.
         within!(&mut tx, c => sqlx::query(
             "/* repairs::keep */ INSERT INTO repair_texts (repair, text) VALUES ($1, $2) \
              ON CONFLICT (repair) DO UPDATE SET text = excluded.text",
         )
-        .bind(repair).bind(text).execute(c).await.map(drop))
-        .doing(doing)?;
+        .bind(repair).bind(definition).execute(c).await.map(drop))
+        .sql_context(context)?;
     }
     tx.commit().await
 }

@@ -1,55 +1,59 @@
-//! Replicas: copies begin, end, and are compared. Every write of a checksum locks the repository's row first
-//! (`FOR NO KEY UPDATE` on PostgreSQL), demands the version that the checksums were taken at, and demands that
-//! no push is open. Without that lock an outcome that commits meanwhile makes a stale copy "in sync".
+//! Replica creation and checksum recording.
+//!
+//! Every checksum write first locks the repository row (`FOR NO KEY UPDATE` on PostgreSQL), then
+//! requires the version at which the checksums were taken and that no push is open. Without the
+//! lock, a concurrent commit could leave a stale replica marked as in sync.
 use super::repositories::{lock, push_is_open};
 use super::transaction::{Tx, retrying, within};
 use super::values::hex;
-use super::{Database, DatabaseError, Doing, Engine, Result, on_writer};
+use super::{Database, DatabaseError, SqlContext, Engine, Result, on_writer};
 use crate::model::checksum::Checksum;
 use crate::model::fleet::Repository;
 use crate::model::id::{FileserverId, RepositoryId};
 use sqlx::types::Json;
 
-/// What was taken of one replica.
+/// Measurements of one replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Taken {
-    /// Where.
+pub struct ReplicaMeasurement {
+    /// The fileserver that stores it.
     pub fileserver_id: FileserverId,
-    /// Its checksum; none: damaged or gone.
+    /// Its checksum, or `None` if it is corrupt or missing.
     pub checksum: Option<Checksum>,
     /// Bytes on disk, if measured.
     pub bytes: Option<i64>,
-    /// How its objects are packed, if that was counted.
-    pub packs_loose: Option<Packed>,
-    /// Whether this was a full verification: `verified_at` is set and inventory flags up to the generation are cleared.
+    /// Pack statistics, if collected.
+    pub pack_stats: Option<PackStats>,
+    /// The inventory generation, if this was a full verification. Sets `verified_at` and clears
+    /// inventory flags up to this generation.
     pub verified_generation: Option<i64>,
 }
 
-/// How a copy's objects are packed.
+/// Object storage statistics of a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Packed {
-    /// Packs.
+pub struct PackStats {
+    /// Number of packs.
     pub packs: i64,
-    /// Loose objects.
+    /// Number of loose objects.
     pub loose: i64,
     /// Whether it has a bitmap and a commit-graph.
     pub indexed: bool,
 }
 
-/// What became of it.
+/// Result of a write that is guarded by version and epoch.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Recorded {
-    /// Written.
+pub enum WriteOutcome {
+    /// The write was applied.
     Written,
-    /// The repository is at another version, has an open push, or is gone: nothing was written.
-    Moved,
-    /// The attempt's epoch is not the repository's highest any more: nothing was written.
-    OldEpoch,
+    /// Nothing was written: the repository has another version, has an open push or no longer
+    /// exists.
+    RepositoryChanged,
+    /// Nothing was written: a newer attempt has superseded this epoch.
+    StaleEpoch,
 }
 
-/// One row of what is written, as JSON.
+/// JSON form of a measurement, for bulk updates.
 #[derive(serde::Serialize)]
-struct TakenRow {
+struct MeasurementRow {
     fileserver_id: i64,
     checksum: Option<String>,
     checksum_key: Option<i64>,
@@ -61,39 +65,38 @@ struct TakenRow {
     generation: Option<i64>,
 }
 
-impl TakenRow {
-    fn new(taken: &Taken, definitive: Option<&Checksum>) -> Self {
-        let checksum = taken.checksum.as_ref();
+impl MeasurementRow {
+    fn new(measured: &ReplicaMeasurement, authoritative: Option<&Checksum>) -> Self {
+        let checksum = measured.checksum.as_ref();
         Self {
-            fileserver_id: taken.fileserver_id.0,
+            fileserver_id: measured.fileserver_id.0,
             checksum: checksum.map(|checksum| hex(&checksum.sum)),
             checksum_key: checksum.map(|checksum| checksum.key),
-            in_sync: checksum.is_some() && checksum == definitive,
-            bytes: taken.bytes,
-            packs: taken.packs_loose.map(|counts| counts.packs),
-            loose: taken.packs_loose.map(|counts| counts.loose),
-            indexed: taken.packs_loose.map(|counts| counts.indexed),
-            generation: taken.verified_generation,
+            in_sync: checksum.is_some() && checksum == authoritative,
+            bytes: measured.bytes,
+            packs: measured.pack_stats.map(|counts| counts.packs),
+            loose: measured.pack_stats.map(|counts| counts.loose),
+            indexed: measured.pack_stats.map(|counts| counts.indexed),
+            generation: measured.verified_generation,
         }
     }
 }
 
-/// Writes what was taken of several replicas as one act at `version`. `in_sync` and
-/// `out_of_sync_since` follow from the definitive checksum; rows in state creating are left alone, and so are those
-/// whose objects are damaged: the checksum of references does not make them whole.
-/// A verification that found no checksum and no problem with the disk is not possible: NULL means damaged.
-/// Seats rise as in [`finish_copy`].
+/// Atomically records measurements of several replicas at `version`. Derives `in_sync` and
+/// `out_of_sync_since` from the authoritative checksum; a missing checksum means corrupt. Skips
+/// replicas in state `creating` and those with corrupt objects, since a matching ref checksum does
+/// not prove their integrity. Raises the voter count like [`finish_copy`].
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn record(
     db: &Database,
     repository: RepositoryId,
     version: i64,
     epoch: i64,
-    taken: &[Taken],
-) -> Result<Recorded> {
-    retrying!(try_record(db, repository, version, epoch, taken).await)
+    measured: &[ReplicaMeasurement],
+) -> Result<WriteOutcome> {
+    retrying!(try_record(db, repository, version, epoch, measured).await)
 }
 
 async fn try_record(
@@ -101,46 +104,46 @@ async fn try_record(
     repository: RepositoryId,
     version: i64,
     epoch: i64,
-    taken: &[Taken],
-) -> Result<Recorded> {
+    measured: &[ReplicaMeasurement],
+) -> Result<WriteOutcome> {
     let mut tx = Tx::begin(db).await?;
-    let row = match guard(&mut tx, repository, Some(version), epoch).await? {
+    let row = match lock_and_check(&mut tx, repository, Some(version), epoch).await? {
         Ok(row) => row,
-        Err(refused) => return Ok(refused),
+        Err(rejection) => return Ok(rejection),
     };
-    write(&mut tx, &row, version, taken).await?;
-    measure(&mut tx, repository, taken).await?;
-    raise_seats(&mut tx, repository).await?;
+    write(&mut tx, &row, version, measured).await?;
+    update_repository_size(&mut tx, repository, measured).await?;
+    raise_voter_count(&mut tx, repository).await?;
     tx.commit().await?;
-    Ok(Recorded::Written)
+    Ok(WriteOutcome::Written)
 }
 
-/// Locks the repository and says whether a result of this epoch may be written; with a version, also whether
-/// nothing was pushed since it was read and no push is open.
-pub(super) async fn guard(
+/// Locks the repository and checks that `epoch` is current. With `version`, also checks that the
+/// version is unchanged and no push is open.
+pub(super) async fn lock_and_check(
     tx: &mut Tx,
     id: RepositoryId,
     version: Option<i64>,
     epoch: i64,
-) -> Result<std::result::Result<Repository, Recorded>> {
+) -> Result<std::result::Result<Repository, WriteOutcome>> {
     let Some(row) = lock(tx, id).await?.filter(|row| row.removed_at.is_none()) else {
-        return Ok(Err(Recorded::Moved));
+        return Ok(Err(WriteOutcome::RepositoryChanged));
     };
     if row.repair_epoch != epoch {
-        return Ok(Err(Recorded::OldEpoch));
+        return Ok(Err(WriteOutcome::StaleEpoch));
     }
     if let Some(version) = version
         && (row.version != version || push_is_open(tx, id).await?)
     {
-        return Ok(Err(Recorded::Moved));
+        return Ok(Err(WriteOutcome::RepositoryChanged));
     }
     Ok(Ok(row))
 }
 
-async fn write(tx: &mut Tx, repository: &Repository, version: i64, taken: &[Taken]) -> Result<()> {
-    let rows: Vec<TakenRow> =
-        taken.iter().map(|taken| TakenRow::new(taken, repository.checksum.as_ref())).collect();
-    let text = tx.engine().text(
+async fn write(tx: &mut Tx, repository: &Repository, version: i64, measured: &[ReplicaMeasurement]) -> Result<()> {
+    let rows: Vec<MeasurementRow> =
+        measured.iter().map(|measured| MeasurementRow::new(measured, repository.checksum.as_ref())).collect();
+    let sql = tx.engine().sql(
         "/* replicas::record, sqlite */ UPDATE replicas SET checksum = unhex(t.checksum), \
            checksum_key = t.checksum_key, in_sync = t.in_sync, \
            version = CASE WHEN t.in_sync THEN $2 ELSE replicas.version END, \
@@ -169,14 +172,14 @@ async fn write(tx: &mut Tx, repository: &Repository, version: i64, taken: &[Take
          WHERE replicas.repository_id = $1 AND replicas.fileserver_id = t.fileserver_id \
            AND replicas.state <> 'creating' AND replicas.damage IS NULL",
     );
-    within!(&mut *tx, c => sqlx::query(text)
+    within!(&mut *tx, c => sqlx::query(sql)
         .bind(repository.id).bind(version).bind(Json(&rows)).execute(c).await.map(drop))
-    .doing("recording checksums of replicas")?;
+    .sql_context("recording replica checksums")?;
     clear_flags(tx, repository.id, &rows).await
 }
 
-/// What was verified answers what the inventory flagged up to then; a later change keeps its flag.
-async fn clear_flags(tx: &mut Tx, repository: RepositoryId, rows: &[TakenRow]) -> Result<()> {
+/// Clears inventory flags up to the verified generation. Later changes stay flagged.
+async fn clear_flags(tx: &mut Tx, repository: RepositoryId, rows: &[MeasurementRow]) -> Result<()> {
     for (fileserver, generation) in
         rows.iter().filter_map(|row| row.generation.map(|generation| (row.fileserver_id, generation)))
     {
@@ -185,27 +188,29 @@ async fn clear_flags(tx: &mut Tx, repository: RepositoryId, rows: &[TakenRow]) -
                 AND found IN ('changed', 'missing') AND generation <= $3",
         )
         .bind(repository).bind(fileserver).bind(generation).execute(c).await.map(drop))
-        .doing("clearing what was verified")?;
+        .sql_context("clearing verified inventory flags")?;
     }
     Ok(())
 }
 
-/// A repository's size is that of its largest copy that was measured now.
-async fn measure(tx: &mut Tx, repository: RepositoryId, taken: &[Taken]) -> Result<()> {
-    let whole = taken.iter().filter(|taken| taken.checksum.is_some());
-    let Some(bytes) = whole.filter_map(|taken| taken.bytes).max() else { return Ok(()) };
+/// Sets the repository's size to that of the largest replica just measured.
+async fn update_repository_size(tx: &mut Tx, repository: RepositoryId, measured: &[ReplicaMeasurement]) -> Result<()> {
+    let intact = measured.iter().filter(|measured| measured.checksum.is_some());
+    let Some(bytes) = intact.filter_map(|measured| measured.bytes).max() else { return Ok(()) };
     within!(tx, c => sqlx::query(
         "/* replicas::measure */ UPDATE repositories SET bytes = $2 WHERE id = $1 AND bytes <> $2",
     )
     .bind(repository).bind(bytes).execute(c).await.map(drop))
-    .doing("recording a repository's size")
+    .sql_context("recording a repository's size")
 }
 
-/// Seats rise up to wanted where more replicas are live and in sync than there are seats, and only as far as those on
-/// fileservers that are there are a quorum of them: else the next push would find too few. Nothing else raises
-/// them: not a failure, not a fileserver that comes back, not a higher number wanted by itself. The caller has
-/// locked the repository's row and knows that no push is open.
-pub(super) async fn raise_seats(tx: &mut Tx, repository: RepositoryId) -> Result<()> {
+/// Raises the voter count towards the replication factor if there are more live, in-sync replicas
+/// than voters. Reachable replicas must still form a quorum, or the next push would fail. Nothing
+/// else raises the count: not a failure, a returning fileserver or a higher replication factor
+/// alone.
+///
+/// The caller must hold the repository row lock and have checked that no push is open.
+pub(super) async fn raise_voter_count(tx: &mut Tx, repository: RepositoryId) -> Result<()> {
     within!(tx, c => sqlx::query(
         "/* replicas::raise_seats */ UPDATE repositories SET seats = CASE WHEN l.most < wanted THEN l.most ELSE wanted END \
            FROM (SELECT CASE WHEN c.live < 2 * c.there THEN c.live ELSE 2 * c.there - 1 END AS most \
@@ -216,39 +221,40 @@ pub(super) async fn raise_seats(tx: &mut Tx, repository: RepositoryId) -> Result
           WHERE id = $1 AND seats < wanted AND l.most > seats",
     )
     .bind(repository).execute(c).await.map(drop))
-    .doing("raising a repository's seats")
+    .sql_context("raising a repository's voter count")
 }
 
-/// Makes the row of a copy that is about to be made, in state creating; one that is there in that state is kept. The
-/// row says where it is copied from, so that a later attempt goes on from there.
+/// Inserts a replica row in state `creating`, or keeps an existing one in that state. The row
+/// tracks the source, so that a later attempt can resume.
 ///
 /// # Errors
-/// When a replica in another state is there, or the engine fails.
+/// Fails if a replica in another state exists, or on a database error.
 pub async fn begin_copy(
     db: &Database,
     repository: RepositoryId,
     fileserver: FileserverId,
     epoch: i64,
-) -> Result<Recorded> {
-    let doing = "beginning a copy";
-    // Every new row takes the lock on the count of all until its commit. With round trips before that, a whole fleet's copies
-    // waited for each other: so the usual case is one statement, and what follows says why it is not this one.
+) -> Result<WriteOutcome> {
+    let context = "starting replica creation";
+    // Each insert locks the global replica counter until commit, so extra round trips would
+    // serialize replica creation across the fleet. The common case is therefore one statement; the
+    // slow path below determines why it inserted nothing.
     if db.engine() == Engine::Postgres {
-        let made = on_writer!(db, p => sqlx::query(
+        let affected = on_writer!(db, p => sqlx::query(
             "/* replicas::begin_at_once, postgres */ INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
              SELECT id, $2, 'creating', (SELECT now FROM clock) FROM repositories \
               WHERE id = $1 AND repair_epoch = $3 AND removed_at IS NULL FOR NO KEY UPDATE SKIP LOCKED \
              ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
         )
-        .bind(repository).bind(fileserver).bind(epoch).execute(p).await.map(|done| done.rows_affected()))
-        .doing(doing)?;
-        if made == 1 {
-            return Ok(Recorded::Written);
+        .bind(repository).bind(fileserver).bind(epoch).execute(p).await.map(|result| result.rows_affected()))
+        .sql_context(context)?;
+        if affected == 1 {
+            return Ok(WriteOutcome::Written);
         }
     }
     let mut tx = Tx::begin(db).await?;
-    if let Err(refused) = guard(&mut tx, repository, None, epoch).await? {
-        return Ok(refused);
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
     }
     within!(&mut tx, c => sqlx::query(
         "/* replicas::begin_copy */ INSERT INTO replicas (repository_id, fileserver_id, state, state_since) \
@@ -256,54 +262,56 @@ pub async fn begin_copy(
          ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
     )
     .bind(repository).bind(fileserver).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     let state: String = within!(&mut tx, c => sqlx::query_scalar(
         "/* replicas::state */ SELECT state FROM replicas WHERE repository_id = $1 AND fileserver_id = $2",
     )
     .bind(repository).bind(fileserver).fetch_one(c).await)
-    .doing(doing)?;
+    .sql_context(context)?;
     if state != "creating" {
-        return Err(DatabaseError::Refused(format!(
-            "fileserver {fileserver} has a replica of repository {repository} already, in state {state}"
+        return Err(DatabaseError::Rejected(format!(
+            "fileserver {fileserver} already has a replica of repository {repository} in state {state}"
         )));
     }
     tx.commit().await?;
-    Ok(Recorded::Written)
+    Ok(WriteOutcome::Written)
 }
 
-/// A copy is whole: its row becomes live at `version` with its checksum, verified now, in sync if that is the
-/// definitive one; seats rise up to wanted where there are more live replicas in sync than seats. Where the row
-/// is not in state creating any more (it was given up meanwhile) the answer is [`Recorded::Moved`].
+/// Marks a new replica as live and verified at `version`, and as in sync if its checksum is the
+/// authoritative one. Raises the voter count towards the replication factor if possible. Returns
+/// [`WriteOutcome::RepositoryChanged`] if the row is no longer in state `creating` because it was
+/// abandoned.
 ///
 /// # Errors
-/// When no checksum was taken, or the engine fails.
+/// Fails if the measurement has no checksum, or on a database error.
 pub async fn finish_copy(
     db: &Database,
     repository: RepositoryId,
     version: i64,
     epoch: i64,
-    taken: &Taken,
-) -> Result<Recorded> {
-    finish_move(db, repository, version, epoch, taken, None).await
+    measured: &ReplicaMeasurement,
+) -> Result<WriteOutcome> {
+    finish_move(db, repository, version, epoch, measured, None).await
 }
 
-/// Like [`finish_copy`]; `leaves`: a live replica that this one takes the place of. It becomes leaving in the same
-/// transaction, and only where the new one is in sync: at no moment do fewer count.
+/// Like [`finish_copy`], but also marks the live replica `replaces` as leaving. This happens in the
+/// same transaction and only if the new replica is in sync, so the countable replicas never
+/// decrease.
 ///
 /// # Errors
-/// When no checksum was taken, or the engine fails.
+/// Fails if the measurement has no checksum, or on a database error.
 pub async fn finish_move(
     db: &Database,
     repository: RepositoryId,
     version: i64,
     epoch: i64,
-    taken: &Taken,
-    leaves: Option<FileserverId>,
-) -> Result<Recorded> {
-    if taken.checksum.is_none() {
-        return Err(DatabaseError::Refused("a copy without a checksum is not whole".to_owned()));
+    measured: &ReplicaMeasurement,
+    replaces: Option<FileserverId>,
+) -> Result<WriteOutcome> {
+    if measured.checksum.is_none() {
+        return Err(DatabaseError::Rejected("cannot finish a replica without a checksum".to_owned()));
     }
-    retrying!(try_finish_copy(db, repository, version, epoch, taken, leaves).await)
+    retrying!(try_finish_copy(db, repository, version, epoch, measured, replaces).await)
 }
 
 async fn try_finish_copy(
@@ -311,114 +319,115 @@ async fn try_finish_copy(
     repository: RepositoryId,
     version: i64,
     epoch: i64,
-    taken: &Taken,
-    leaves: Option<FileserverId>,
-) -> Result<Recorded> {
-    let doing = "finishing a copy";
+    measured: &ReplicaMeasurement,
+    replaces: Option<FileserverId>,
+) -> Result<WriteOutcome> {
+    let context = "finishing replica creation";
     let mut tx = Tx::begin(db).await?;
-    let row = match guard(&mut tx, repository, Some(version), epoch).await? {
+    let row = match lock_and_check(&mut tx, repository, Some(version), epoch).await? {
         Ok(row) => row,
-        Err(refused) => return Ok(refused),
+        Err(rejection) => return Ok(rejection),
     };
-    let made = within!(&mut tx, c => sqlx::query(
+    let affected = within!(&mut tx, c => sqlx::query(
         "/* replicas::finish_copy */ UPDATE replicas SET state = 'live', version = $3, \
            state_since = (SELECT now FROM clock), verified_at = (SELECT now FROM clock) \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'creating'",
     )
-    .bind(repository).bind(taken.fileserver_id).bind(version)
-    .execute(c).await.map(|done| done.rows_affected()))
-    .doing(doing)?;
-    if made != 1 {
-        return Ok(Recorded::Moved);
+    .bind(repository).bind(measured.fileserver_id).bind(version)
+    .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
+    if affected != 1 {
+        return Ok(WriteOutcome::RepositoryChanged);
     }
-    write(&mut tx, &row, version, std::slice::from_ref(taken)).await?;
-    // Whatever an inventory said of this place was said of what stood there before.
+    write(&mut tx, &row, version, std::slice::from_ref(measured)).await?;
+    // Existing inventory flags refer to the previous replica at this location.
     within!(&mut tx, c => sqlx::query(
         "/* replicas::fresh */ DELETE FROM inventory WHERE repository_id = $1 AND fileserver_id = $2",
     )
-    .bind(repository).bind(taken.fileserver_id).execute(c).await.map(drop))
-    .doing(doing)?;
-    measure(&mut tx, repository, std::slice::from_ref(taken)).await?;
-    if let Some(leaves) = leaves.filter(|_| taken.checksum == row.checksum) {
-        leave(&mut tx, repository, leaves).await?;
+    .bind(repository).bind(measured.fileserver_id).execute(c).await.map(drop))
+    .sql_context(context)?;
+    update_repository_size(&mut tx, repository, std::slice::from_ref(measured)).await?;
+    if let Some(replaces) = replaces.filter(|_| measured.checksum == row.checksum) {
+        mark_leaving(&mut tx, repository, replaces).await?;
     }
-    raise_seats(&mut tx, repository).await?;
+    raise_voter_count(&mut tx, repository).await?;
     tx.commit().await?;
-    Ok(Recorded::Written)
+    Ok(WriteOutcome::Written)
 }
 
 /// Marks a live replica as leaving.
-async fn leave(tx: &mut Tx, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
+async fn mark_leaving(tx: &mut Tx, repository: RepositoryId, fileserver: FileserverId) -> Result<()> {
     within!(tx, c => sqlx::query(
         "/* replicas::leave */ UPDATE replicas SET state = 'leaving', state_since = (SELECT now FROM clock) \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'live'",
     )
     .bind(repository).bind(fileserver).execute(c).await.map(drop))
-    .doing("marking a replica as leaving")
+    .sql_context("marking a replica as leaving")
 }
 
-/// Makes a replica live again that is leaving and in sync: it is needed by now, and counts from here on. Seats rise as in
-/// [`finish_copy`]. [`Recorded::Moved`]: a push is open, or there is no such replica any more.
+/// Returns a leaving, in-sync replica to the live state because it is needed again. Raises the
+/// voter count like [`finish_copy`]. Returns [`WriteOutcome::RepositoryChanged`] if a push is open
+/// or there is no such replica.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn stay(
+/// Fails on a database error.
+pub async fn reinstate(
     db: &Database,
     repository: RepositoryId,
     fileserver: FileserverId,
     epoch: i64,
-) -> Result<Recorded> {
-    retrying!(try_stay(db, repository, fileserver, epoch).await)
+) -> Result<WriteOutcome> {
+    retrying!(try_reinstate(db, repository, fileserver, epoch).await)
 }
 
-async fn try_stay(
+async fn try_reinstate(
     db: &Database,
     repository: RepositoryId,
     fileserver: FileserverId,
     epoch: i64,
-) -> Result<Recorded> {
+) -> Result<WriteOutcome> {
     let mut tx = Tx::begin(db).await?;
-    if let Err(refused) = guard(&mut tx, repository, None, epoch).await? {
-        return Ok(refused);
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
     }
-    // What it holds is compared with each push; but seats do not change amid one.
+    // Every push checks the replica's contents, but the voter count must not change during a push.
     if push_is_open(&mut tx, repository).await? {
-        return Ok(Recorded::Moved);
+        return Ok(WriteOutcome::RepositoryChanged);
     }
-    let stays = within!(&mut tx, c => sqlx::query(
+    let updated = within!(&mut tx, c => sqlx::query(
         "/* replicas::stay */ UPDATE replicas SET state = 'live', state_since = (SELECT now FROM clock) \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'leaving' AND in_sync",
     )
-    .bind(repository).bind(fileserver).execute(c).await.map(|done| done.rows_affected()))
-    .doing("keeping a replica that was to leave")?;
-    if stays != 1 {
-        return Ok(Recorded::Moved);
+    .bind(repository).bind(fileserver).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("reinstating a leaving replica")?;
+    if updated != 1 {
+        return Ok(WriteOutcome::RepositoryChanged);
     }
-    raise_seats(&mut tx, repository).await?;
+    raise_voter_count(&mut tx, repository).await?;
     tx.commit().await?;
-    Ok(Recorded::Written)
+    Ok(WriteOutcome::Written)
 }
 
-/// Forgets the row of a copy that was not finished (state creating only).
+/// Deletes the row of an unfinished replica. Affects only state `creating`.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn abandon_copy(
     db: &Database,
     repository: RepositoryId,
     fileserver: FileserverId,
     epoch: i64,
-) -> Result<Recorded> {
+) -> Result<WriteOutcome> {
     let mut tx = Tx::begin(db).await?;
-    if let Err(refused) = guard(&mut tx, repository, None, epoch).await? {
-        return Ok(refused);
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
     }
     within!(&mut tx, c => sqlx::query(
         "/* replicas::abandon_copy */ DELETE FROM replicas \
           WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'creating'",
     )
     .bind(repository).bind(fileserver).execute(c).await.map(drop))
-    .doing("forgetting a copy that was not finished")?;
+    .sql_context("deleting an unfinished replica")?;
     tx.commit().await?;
-    Ok(Recorded::Written)
+    Ok(WriteOutcome::Written)
 }

@@ -1,15 +1,15 @@
-//! Statements that answer people: status, backlog, why. Each is bounded, and reads by an index or a
-//! table that is small while all is well; none reads the replicas of the fleet.
+//! Queries behind the `status`, `backlog` and `why` reports. Each is bounded and reads an index or
+//! a table that is small in a healthy fleet. None scans the replicas.
 
 pub mod backlog;
-pub mod course;
-pub(super) mod few;
+pub mod trend;
+pub(super) mod selective;
 pub mod keyed;
-pub mod story;
+pub mod timeline;
 pub mod tally;
-pub mod work;
+pub mod activity;
 
 pub use backlog::{BacklogCounts, BacklogFilter, BacklogRow};
-pub use story::{About, AttemptRow, ClosedRow, FlagRow};
-pub use tally::{Ended, EvaluationTally};
-pub use work::LiveRow;
+pub use timeline::{TimelineSubject, AttemptRow, ClosedFindingRow, InventoryDriftRow};
+pub use tally::{AttemptTally, EvaluationTally};
+pub use activity::LiveAttemptRow;

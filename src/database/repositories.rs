@@ -1,8 +1,8 @@
-//! Repositories: looking up, and how many copies are wanted.
+//! Repository lookup, locking and replication factor.
 use super::rows::{self, ReplicaRow, RepositoryRow};
 use super::transaction::{Tx, retrying, within};
-use super::values::{Ids, Words};
-use super::{Database, DatabaseError, Doing, Engine, Result, on, on_writer, replicas};
+use super::values::{Ids, Strings};
+use super::{Database, DatabaseError, SqlContext, Engine, Result, on, on_writer, replicas};
 use crate::model::Millis;
 use crate::model::fleet::{Replica, Repository};
 use crate::model::id::RepositoryId;
@@ -12,18 +12,18 @@ mod import;
 mod removal;
 
 pub use import::{Import, abandon_import, finish_import, import, plan_import, replan_import};
-pub use removal::{remove, removed_by_name, removed_page, rename, undelete, was_called};
+pub use removal::{remove, removed_by_name, removed_page, rename, undelete, had_name};
 
-/// Most ids in one question.
-const MOST_IDS: usize = 10_000;
+/// Maximum number of IDs per query.
+const MAX_IDS: usize = 10_000;
 
-/// Most copies that may be wanted of one repository.
-pub const MOST_WANTED: u32 = 64;
+/// Maximum replication factor.
+pub const MAX_REPLICATION_FACTOR: u32 = 64;
 
-/// One by its name.
+/// Returns the repository with this name.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
     let row: Option<RepositoryRow> = on!(db, p => sqlx::query_as(
         "/* repositories::by_name */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
@@ -31,50 +31,51 @@ pub async fn by_name(db: &Database, name: &str) -> Result<Option<Repository>> {
            FROM repositories WHERE name = $1",
     )
     .bind(name).fetch_optional(p).await)
-    .doing("looking up a repository")?;
+    .sql_context("looking up a repository")?;
     row.map(Repository::try_from).transpose()
 }
 
-/// The ids of these names; those that there are not are left out.
+/// Maps names to repository IDs, omitting unknown names.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ids_of_names(db: &Database, names: &[String]) -> Result<BTreeMap<String, RepositoryId>> {
-    let text = db.engine().text(
+/// Fails on a database error.
+pub async fn ids_by_name(db: &Database, names: &[String]) -> Result<BTreeMap<String, RepositoryId>> {
+    let sql = db.engine().sql(
         "/* repositories::ids_of_names, sqlite */ SELECT name, id FROM repositories \
           WHERE name IN (SELECT value FROM json_each($1))",
         "/* repositories::ids_of_names, postgres */ SELECT name, id FROM repositories WHERE name = ANY($1)",
     );
-    let names = Words(names.to_vec());
+    let names = Strings(names.to_vec());
     let rows: Vec<(String, RepositoryId)> =
-        on!(db, p => sqlx::query_as(text).bind(&names).fetch_all(p).await)
-            .doing("looking up repositories by their names")?;
+        on!(db, p => sqlx::query_as(sql).bind(&names).fetch_all(p).await)
+            .sql_context("looking up repositories by name")?;
     Ok(rows.into_iter().collect())
 }
 
-/// The one with this id, removed or not.
+/// Returns the repository with this ID, even if it is removed.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn by_id(db: &Database, id: RepositoryId) -> Result<Option<Repository>> {
-    // Not `by_ids`: PostgreSQL plans a statement about a short list anew at every call, and every push and attempt asks this.
+    // Avoids [`by_ids`]: PostgreSQL replans a statement with a short array on every call, and every
+    // push and attempt calls this.
     let row: Option<RepositoryRow> = on!(db, p => sqlx::query_as(
         "/* repositories::by_id */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, checksum_key, \
                 push_epoch, repair_epoch, write_lock_until, removed_at \
            FROM repositories WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
-    .doing("looking up a repository")?;
+    .sql_context("looking up a repository")?;
     row.map(TryInto::try_into).transpose()
 }
 
-/// Those with these ids, in no order; missing ones are left out. At most 10,000 ids a call.
+/// Returns the repositories with these IDs in no particular order, omitting unknown IDs.
 ///
 /// # Errors
-/// When there are more ids, or the engine fails.
+/// Fails if there are more than 10,000 IDs, or on a database error.
 pub async fn by_ids(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repository>> {
-    let ids = bounded(ids)?;
-    let text = db.engine().text(
+    let ids = checked_ids(ids)?;
+    let sql = db.engine().sql(
         "/* repositories::by_ids, sqlite */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
            FROM repositories WHERE id IN (SELECT value FROM json_each($1))",
@@ -83,8 +84,8 @@ pub async fn by_ids(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repositor
            FROM repositories WHERE id = ANY($1)",
     );
     let rows: Vec<RepositoryRow> =
-        on!(db, p => sqlx::query_as(text).bind(&ids).fetch_all(p).await).doing("looking up repositories")?;
-    rows::all(rows)
+        on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("looking up repositories")?;
+    rows::convert_all(rows)
 }
 
 /// Records that an operator chose the default branch, so that the first push does not move HEAD.
@@ -96,7 +97,7 @@ pub async fn pin_head(db: &Database, id: RepositoryId) -> Result<()> {
         "/* repositories::pin_head */ UPDATE repositories SET head_pinned = TRUE WHERE id = $1",
     )
     .bind(id).execute(p).await.map(drop))
-    .doing("pinning the default branch")
+    .sql_context("pinning the default branch")
 }
 
 /// Returns whether [`pin_head`] was called for the repository.
@@ -108,30 +109,31 @@ pub async fn is_head_pinned(db: &Database, id: RepositoryId) -> Result<bool> {
         "/* repositories::is_head_pinned */ SELECT EXISTS (SELECT 1 FROM repositories WHERE id = $1 AND head_pinned)",
     )
     .bind(id).fetch_one(p).await)
-    .doing("checking whether the default branch is pinned")
+    .sql_context("checking whether the default branch is pinned")
 }
 
-/// When one was made here.
+/// Returns the repository's creation time.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn made_at(db: &Database, id: RepositoryId) -> Result<Option<Millis>> {
+/// Fails on a database error.
+pub async fn created_at(db: &Database, id: RepositoryId) -> Result<Option<Millis>> {
     on!(db, p => sqlx::query_scalar(
         "/* repositories::made_at */ SELECT created_at FROM repositories WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
-    .doing("reading when a repository was made")
+    .sql_context("reading a repository's creation time")
 }
 
-/// Whether a repository that was made within the last `lately` milliseconds lacks copies, and this goal was not evaluated
-/// since, by an evaluation that can have seen it, nor is now. Of very many the last ones tell; and an evaluation that took
-/// long has a rest of four times that.
+/// Returns whether a repository created in the last `window_ms` milliseconds is under-replicated
+/// and no evaluation of `goal` can have seen it yet. Examines only the newest 1,000 candidates.
+/// Returns `false` while the goal is being evaluated, and afterwards for four times the
+/// evaluation's duration.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn any_short(db: &Database, goal: &str, lately: Millis) -> Result<bool> {
-    // What was written is seen from its commit on, a moment after the time that it has. Those with too many copies are in the
-    // same index, and may be very many: they count towards the limit.
+/// Fails on a database error.
+pub async fn any_new_under_replicated(db: &Database, goal: &str, window_ms: Millis) -> Result<bool> {
+    // A row becomes visible at its commit, shortly after its timestamp. Over-replicated
+    // repositories share the index and may be numerous, so they count towards the limit.
     on!(db, p => sqlx::query_scalar(
         "/* repositories::any_short */ SELECT EXISTS (SELECT 1 FROM \
             (SELECT created_at, replica_count, wanted FROM repositories \
@@ -143,23 +145,23 @@ pub async fn any_short(db: &Database, goal: &str, lately: Millis) -> Result<bool
                              WHERE goal = $1 AND evaluated_at + 5 * took_ms > (SELECT now FROM clock)) \
             AND NOT EXISTS (SELECT 1 FROM leases WHERE name = 'goal:' || $1 AND until > (SELECT now FROM clock)))",
     )
-    .bind(goal).bind(lately).fetch_one(p).await)
-    .doing("looking for new repositories that lack copies")
+    .bind(goal).bind(window_ms).fetch_one(p).await)
+    .sql_context("checking for new under-replicated repositories")
 }
 
-/// A page by name, after a name, in the order of bytes: names that begin alike stand together, whatever the database's
-/// language. `behind_only`: those with fewer good copies than wanted, of which a finding is open: in a whole fleet nothing
-/// is read for it.
+/// Returns a page of repositories with names after `after`. Sorts by bytes, so that common prefixes
+/// stay together under any collation. `under_replicated_only` selects under-replicated repositories
+/// with an open finding, which reads nothing in a healthy fleet.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn page(db: &Database, after: &str, limit: i64, behind_only: bool) -> Result<Vec<Repository>> {
-    if behind_only && let Some(page) = behind_nearby(db, after, limit).await? {
+/// Fails on a database error.
+pub async fn page(db: &Database, after: &str, limit: i64, under_replicated_only: bool) -> Result<Vec<Repository>> {
+    if under_replicated_only && let Some(page) = under_replicated_nearby(db, after, limit).await? {
         return Ok(page);
     }
-    let text = if behind_only {
-        // The plus keeps SQLite from looking up each repository's copy on each fileserver.
-        db.engine().text(
+    let sql = if under_replicated_only {
+        // The unary plus stops SQLite from probing every fileserver for each repository.
+        db.engine().sql(
             "/* repositories::page_behind, sqlite */ SELECT p.id, p.name, p.object_format, p.bytes, p.wanted, p.seats, \
                     p.version, p.checksum, p.checksum_key, p.push_epoch, p.repair_epoch, p.write_lock_until, p.removed_at \
                FROM repositories p \
@@ -178,7 +180,7 @@ pub async fn page(db: &Database, after: &str, limit: i64, behind_only: bool) -> 
               ORDER BY p.name COLLATE \"C\" LIMIT $2",
         )
     } else {
-        db.engine().text(
+        db.engine().sql(
             "/* repositories::page, sqlite */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
                     checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
                FROM repositories WHERE name > $1 AND removed_at IS NULL ORDER BY name LIMIT $2",
@@ -189,14 +191,15 @@ pub async fn page(db: &Database, after: &str, limit: i64, behind_only: bool) -> 
         )
     };
     let rows: Vec<RepositoryRow> =
-        on!(db, p => sqlx::query_as(text).bind(after).bind(limit).fetch_all(p).await)
-            .doing("listing repositories")?;
-    rows::all(rows)
+        on!(db, p => sqlx::query_as(sql).bind(after).bind(limit).fetch_all(p).await)
+            .sql_context("listing repositories")?;
+    rows::convert_all(rows)
 }
 
-/// A full page of those that are behind, if the next names give one. Where very many are, that spares counting the copies
-/// of all of them: PostgreSQL knows how many there are and chooses so by itself.
-async fn behind_nearby(db: &Database, after: &str, limit: i64) -> Result<Option<Vec<Repository>>> {
+/// SQLite fast path: returns a full page of under-replicated repositories if the next few names
+/// contain one. This avoids counting the replicas of all of them when there are many. PostgreSQL
+/// chooses such a plan by itself.
+async fn under_replicated_nearby(db: &Database, after: &str, limit: i64) -> Result<Option<Vec<Repository>>> {
     if db.engine() != super::Engine::Sqlite {
         return Ok(None);
     }
@@ -211,17 +214,17 @@ async fn behind_nearby(db: &Database, after: &str, limit: i64) -> Result<Option<
           ORDER BY n.name LIMIT $2",
     )
     .bind(after).bind(limit).fetch_all(p).await)
-    .doing("listing repositories")?;
-    (i64::try_from(rows.len()) == Ok(limit)).then(|| rows::all(rows)).transpose()
+    .sql_context("listing repositories")?;
+    (i64::try_from(rows.len()) == Ok(limit)).then(|| rows::convert_all(rows)).transpose()
 }
 
-/// All replica rows of these repositories.
+/// Returns all replicas of these repositories.
 ///
 /// # Errors
-/// When there are more than 10,000 ids, or the engine fails.
+/// Fails if there are more than 10,000 IDs, or on a database error.
 pub async fn replicas_of(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Replica>> {
-    let ids = bounded(ids)?;
-    let text = db.engine().text(
+    let ids = checked_ids(ids)?;
+    let sql = db.engine().sql(
         "/* repositories::replicas_of, sqlite */ SELECT repository_id, fileserver_id, state, version, checksum, \
                 checksum_key, in_sync, out_of_sync_since, bytes, verified_at, damage, \
                 copied_from \
@@ -233,65 +236,64 @@ pub async fn replicas_of(db: &Database, ids: &[RepositoryId]) -> Result<Vec<Repl
            FROM replicas WHERE repository_id = ANY($1) ORDER BY repository_id, fileserver_id",
     );
     let rows: Vec<ReplicaRow> =
-        on!(db, p => sqlx::query_as(text).bind(&ids).fetch_all(p).await).doing("reading replicas")?;
-    rows::all(rows)
+        on!(db, p => sqlx::query_as(sql).bind(&ids).fetch_all(p).await).sql_context("reading replicas")?;
+    rows::convert_all(rows)
 }
 
-fn bounded(ids: &[RepositoryId]) -> Result<Ids> {
-    if ids.len() > MOST_IDS {
-        return Err(DatabaseError::Refused(format!("at most {MOST_IDS} repositories are asked for at once")));
+fn checked_ids(ids: &[RepositoryId]) -> Result<Ids> {
+    if ids.len() > MAX_IDS {
+        return Err(DatabaseError::Rejected(format!("cannot query more than {MAX_IDS} repositories at once")));
     }
     Ok(Ids(ids.iter().map(|id| id.0).collect()))
 }
 
-/// Changes how many copies are wanted, and lowers the seats where fewer are wanted than there are seats
-/// (only with no push open). They rise where enough copies are live and in sync already. Returns the repository
-/// as it then is.
+/// Sets the replication factor and returns the updated repository. Lowers the voter count if it
+/// exceeds the new factor, and raises it if enough replicas are already live and in sync.
 ///
 /// # Errors
-/// When seats would fall while a push is open, the number is 0 or beyond [`MOST_WANTED`], there is no such
-/// repository, or the engine fails.
-pub async fn set_wanted(db: &Database, id: RepositoryId, wanted: u32) -> Result<Repository> {
-    if wanted == 0 || wanted > MOST_WANTED {
-        return Err(DatabaseError::Refused(format!(
-            "from 1 to {MOST_WANTED} copies can be wanted, not {wanted}"
+/// Fails if the voter count would drop during a push, the factor is 0 or above
+/// [`MAX_REPLICATION_FACTOR`], or the repository does not exist, or on a database error.
+pub async fn set_replication_factor(db: &Database, id: RepositoryId, replication_factor: u32) -> Result<Repository> {
+    if replication_factor == 0 || replication_factor > MAX_REPLICATION_FACTOR {
+        return Err(DatabaseError::Rejected(format!(
+            "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not {replication_factor}"
         )));
     }
-    retrying!(try_set_wanted(db, id, wanted).await)
+    retrying!(try_set_replication_factor(db, id, replication_factor).await)
 }
 
-async fn try_set_wanted(db: &Database, id: RepositoryId, wanted: u32) -> Result<Repository> {
-    let doing = "changing how many copies are wanted";
+async fn try_set_replication_factor(db: &Database, id: RepositoryId, replication_factor: u32) -> Result<Repository> {
+    let context = "setting the replication factor";
     let mut tx = Tx::begin(db).await?;
     let before = lock(&mut tx, id)
         .await?
         .filter(|repository| repository.removed_at.is_none())
-        .ok_or_else(|| DatabaseError::Refused(format!("there is no repository {id}")))?;
-    if wanted < before.seats && push_is_open(&mut tx, id).await? {
-        return Err(DatabaseError::Refused(
-            "a push is under way and its verdict needs the seats as they are: try again".to_owned(),
+        .ok_or_else(|| DatabaseError::Rejected(format!("repository {id} does not exist")))?;
+    if replication_factor < before.voter_count && push_is_open(&mut tx, id).await? {
+        return Err(DatabaseError::Rejected(
+            "cannot lower the voter count while a push is in progress; try again".to_owned(),
         ));
     }
-    let seats = before.seats.min(wanted);
+    let voter_count = before.voter_count.min(replication_factor);
     within!(&mut tx, c => sqlx::query(
         "/* repositories::set_wanted */ UPDATE repositories SET wanted = $2, seats = $3 \
           WHERE id = $1 AND (wanted <> $2 OR seats <> $3)",
     )
-    .bind(id).bind(i64::from(wanted)).bind(i64::from(seats))
+    .bind(id).bind(i64::from(replication_factor)).bind(i64::from(voter_count))
     .execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     if !push_is_open(&mut tx, id).await? {
-        replicas::raise_seats(&mut tx, id).await?;
+        replicas::raise_voter_count(&mut tx, id).await?;
     }
     let after = lock(&mut tx, id).await?;
     tx.commit().await?;
     Ok(after.unwrap_or(before))
 }
 
-/// Locks a repository's row against every other writer and reads it as it now is. Whoever writes replicas,
-/// epochs, versions or seats does this first.
+/// Locks and returns a repository row. Must precede any write to its replicas, epochs, version or
+/// voter count.
 pub(super) async fn lock(tx: &mut Tx, id: RepositoryId) -> Result<Option<Repository>> {
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* repositories::lock, sqlite */ SELECT id, name, object_format, bytes, wanted, seats, version, checksum, \
                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
            FROM repositories WHERE id = $1",
@@ -299,12 +301,13 @@ pub(super) async fn lock(tx: &mut Tx, id: RepositoryId) -> Result<Option<Reposit
                 checksum_key, push_epoch, repair_epoch, write_lock_until, removed_at \
            FROM repositories WHERE id = $1 FOR NO KEY UPDATE",
     );
-    let row: Option<RepositoryRow> = within!(tx, c => sqlx::query_as(text).bind(id).fetch_optional(c).await)
-        .doing("locking a repository")?;
+    let row: Option<RepositoryRow> = within!(tx, c => sqlx::query_as(sql).bind(id).fetch_optional(c).await)
+        .sql_context("locking a repository")?;
     row.map(Repository::try_from).transpose()
 }
 
-/// Locks many repositories' rows, in the order of their numbers. `SQLite` locks the file already.
+/// Locks repository rows in ID order. Does nothing on SQLite, where the transaction already locks
+/// the file.
 pub(super) async fn lock_all(tx: &mut Tx, ids: &Ids) -> Result<()> {
     if tx.engine() == Engine::Sqlite {
         return Ok(());
@@ -314,16 +317,17 @@ pub(super) async fn lock_all(tx: &mut Tx, ids: &Ids) -> Result<()> {
           ORDER BY id FOR NO KEY UPDATE",
     )
     .bind(ids).execute(c).await.map(drop))
-    .doing("locking repositories")
+    .sql_context("locking repositories")
 }
 
-/// Whether a push is open. True to the end of the transaction if the repository's row is locked.
+/// Returns whether a push is open. The result stays valid until the transaction ends if the
+/// repository row is locked.
 pub(super) async fn push_is_open(tx: &mut Tx, id: RepositoryId) -> Result<bool> {
     let open: i64 = within!(tx, c => sqlx::query_scalar(
         "/* repositories::push_is_open */ SELECT count(*) FROM pushes \
           WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(id).fetch_one(c).await)
-    .doing("looking for an open push")?;
+    .sql_context("checking for an open push")?;
     Ok(open > 0)
 }

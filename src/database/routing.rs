@@ -1,42 +1,43 @@
-//! Routing: from a name to the copies that may be read now, and what routers saw of fileservers.
+//! Router queries: resolving names to readable replicas, and storing observations of fileserver
+//! health.
 
-use super::values::word;
-use super::{Database, DatabaseError, Doing, Result, on, on_writer};
+use super::values::parse_enum;
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 use crate::model::fleet::{Health, Intent, ReplicaState};
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::{FileserverId, RepositoryId};
 use sqlx::types::Json;
 
-/// A repository, and where it can be read.
+/// A repository and its readable replicas.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Route {
-    /// Its number.
+    /// Repository ID.
     pub id: RepositoryId,
-    /// Its name.
+    /// Repository name.
     pub name: String,
-    /// Its copies that are live or leaving, and in sync.
-    pub copies: Vec<Place>,
+    /// In-sync replicas that are live or leaving.
+    pub replicas: Vec<ReadReplica>,
 }
 
-/// A copy that may be read, and how its fileserver stood when SQL was asked.
+/// A readable replica and its fileserver's state at query time.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Place {
-    /// The fileserver.
+pub struct ReadReplica {
+    /// Fileserver ID.
     pub fileserver: FileserverId,
-    /// Its name and its agent's address.
-    pub end: End,
-    /// The rack that it stands in.
+    /// The fileserver's name and agent URL.
+    pub endpoint: Endpoint,
+    /// The fileserver's rack.
     pub rack: String,
-    /// What the operator wants of it.
+    /// The fileserver's desired state.
     pub intent: Intent,
-    /// What the controllers last saw of it.
+    /// The fileserver's health, as last observed by the controllers.
     pub health: Health,
-    /// Whether its root is another than the one that held its copies.
-    pub empty: bool,
+    /// Whether the storage root differs from the one that stored its replicas.
+    pub root_replaced: bool,
     /// Load average over one minute, in thousandths.
     pub load: i64,
-    /// What the copy may do.
+    /// Replica state.
     pub state: ReplicaState,
 }
 
@@ -55,11 +56,11 @@ struct RouteRow {
     load: Option<i64>,
 }
 
-/// The repository of this name, or of that one if there is none of the first.
+/// Returns the route for `name`, or for `fallback` if no repository has that name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn by_name(db: &Database, name: &str, or: &str) -> Result<Option<Route>> {
+/// Fails on a database error.
+pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
     let rows: Vec<RouteRow> = on!(db, p => sqlx::query_as(
         "/* routing::by_name */ SELECT r.id, r.name, p.fileserver_id, p.state, f.name AS fileserver, f.url, \
                 k.name AS rack, f.intent, f.health, f.empty_since, f.load \
@@ -69,26 +70,28 @@ pub async fn by_name(db: &Database, name: &str, or: &str) -> Result<Option<Route
            LEFT JOIN racks k ON k.id = f.rack_id \
           WHERE r.name IN ($1, $2) AND r.removed_at IS NULL ORDER BY r.id, p.fileserver_id",
     )
-    .bind(name).bind(or).fetch_all(p).await)
-    .doing("looking up where a repository can be read")?;
+    .bind(name).bind(fallback).fetch_all(p).await)
+    .sql_context("looking up a repository's route")?;
     let exact = rows.iter().any(|row| row.name == name);
     let mut route: Option<Route> = None;
     for row in rows.into_iter().filter(|row| !exact || row.name == name) {
         let (id, name) = (row.id, row.name.clone());
-        let route = route.get_or_insert_with(|| Route { id, name, copies: Vec::new() });
-        route.copies.extend(place(row)?);
+        let route = route.get_or_insert_with(|| Route { id, name, replicas: Vec::new() });
+        route.replicas.extend(replica_from_row(row)?);
     }
     Ok(route)
 }
 
-/// Like [`by_name`], but falls back to former names. The route always has the repository's current name.
+/// Like [`by_name`], but falls back to former names. The route always has the repository's current
+/// name.
 ///
-/// A former name belongs to the last repository that had it, and resolves to `None` if that one was removed.
+/// A former name belongs to the last repository that had it, and resolves to `None` if that one was
+/// removed.
 ///
 /// # Errors
 /// Fails if a query fails.
-pub async fn resolve(db: &Database, name: &str, or: &str) -> Result<Option<Route>> {
-    if let Some(route) = by_name(db, name, or).await? {
+pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
+    if let Some(route) = by_name(db, name, fallback).await? {
         return Ok(Some(route));
     }
     let renamed: Option<(RepositoryId, String)> = on!(db, p => sqlx::query_as(
@@ -96,62 +99,62 @@ pub async fn resolve(db: &Database, name: &str, or: &str) -> Result<Option<Route
            (SELECT repository_id FROM former_names WHERE name = $1 ORDER BY generation DESC, repository_id DESC LIMIT 1), \
            (SELECT repository_id FROM former_names WHERE name = $2 ORDER BY generation DESC, repository_id DESC LIMIT 1))",
     )
-    .bind(name).bind(or).fetch_optional(p).await)
-    .doing("looking up a former repository name")?;
+    .bind(name).bind(fallback).fetch_optional(p).await)
+    .sql_context("looking up a former repository name")?;
     let Some((id, name)) = renamed else { return Ok(None) };
     // A second rename between the queries must not look like a free name, which a push could claim.
     let route = by_name(db, &name, &name).await?.filter(|route| route.id == id);
-    Ok(Some(route.unwrap_or(Route { id, name, copies: Vec::new() })))
+    Ok(Some(route.unwrap_or(Route { id, name, replicas: Vec::new() })))
 }
 
-fn place(row: RouteRow) -> Result<Option<Place>> {
+fn replica_from_row(row: RouteRow) -> Result<Option<ReadReplica>> {
     let RouteRow { fileserver_id, state, fileserver, url, rack, intent, health, empty_since, load, .. } = row;
     let (Some(id), Some(name), Some(url), Some(state), Some(intent), Some(health)) =
         (fileserver_id, fileserver, url, state, intent, health)
     else {
         return Ok(None);
     };
-    Ok(Some(Place {
+    Ok(Some(ReadReplica {
         fileserver: id,
-        end: End { name, url },
+        endpoint: Endpoint { name, url },
         rack: rack.unwrap_or_default(),
-        intent: word(&intent)?,
-        health: word(&health)?,
-        empty: empty_since.is_some(),
+        intent: parse_enum(&intent)?,
+        health: parse_enum(&health)?,
+        root_replaced: empty_since.is_some(),
         load: load.unwrap_or(0),
-        state: word(&state)?,
+        state: parse_enum(&state)?,
     }))
 }
 
-/// What an observer saw of one fileserver.
+/// One observation of a fileserver's reachability.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Observed {
-    /// The fileserver.
+pub struct FileserverObservation {
+    /// Fileserver ID.
     pub fileserver: FileserverId,
-    /// Whether it answers.
+    /// Whether the fileserver responded.
     pub online: bool,
 }
 
 #[derive(serde::Serialize)]
-struct ObservedRow {
+struct ObservationRow {
     id: i64,
     verdict: &'static str,
 }
 
-/// Writes what an observer saw, all in one statement, at the database's now. An observer of no known rack stands in
-/// rack 0: together they have one voice.
+/// Stores an observer's results in one statement, timestamped by the database clock. Observers
+/// without a known rack share rack 0 and count as a single vote.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn observe(db: &Database, observer: &str, rack: &str, seen: &[Observed]) -> Result<u64> {
-    let rows: Vec<_> = seen
+/// Fails on a database error.
+pub async fn record_observations(db: &Database, observer: &str, rack: &str, observations: &[FileserverObservation]) -> Result<u64> {
+    let rows: Vec<_> = observations
         .iter()
-        .map(|one| ObservedRow {
-            id: one.fileserver.0,
-            verdict: if one.online { Health::Online.as_str() } else { Health::Offline.as_str() },
+        .map(|observation| ObservationRow {
+            id: observation.fileserver.0,
+            verdict: if observation.online { Health::Online.as_str() } else { Health::Offline.as_str() },
         })
         .collect();
-    let text = db.engine().text(
+    let sql = db.engine().sql(
         "/* routing::observe, sqlite */ INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at) \
          SELECT $1, COALESCE((SELECT id FROM racks WHERE name = $2), 0), f.id, v.value->>'verdict', \
                 (SELECT now FROM clock) \
@@ -165,51 +168,51 @@ pub async fn observe(db: &Database, observer: &str, rack: &str, seen: &[Observed
          ON CONFLICT (observer, fileserver_id) DO UPDATE SET rack_id = excluded.rack_id, \
            verdict = excluded.verdict, at = excluded.at",
     );
-    on_writer!(db, p => sqlx::query(text)
-        .bind(observer).bind(rack).bind(Json(&rows)).execute(p).await.map(|done| done.rows_affected()))
-    .doing("recording what was seen of fileservers")
+    on_writer!(db, p => sqlx::query(sql)
+        .bind(observer).bind(rack).bind(Json(&rows)).execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("recording fileserver observations")
 }
 
-/// A voice about a fileserver.
+/// A stored observation of a fileserver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Voice {
-    /// Who looked.
+pub struct PeerReport {
+    /// The observing component.
     pub observer: String,
-    /// The rack that it stands in; 0: none that is known.
+    /// The observer's rack ID, or 0 if unknown.
     pub rack: i64,
-    /// What it looked at.
+    /// The observed fileserver.
     pub fileserver: FileserverId,
-    /// What it saw.
+    /// Whether the fileserver responded.
     pub online: bool,
 }
 
 #[derive(sqlx::FromRow)]
-struct VoiceRow {
+struct PeerReportRow {
     observer: String,
     rack_id: i64,
     fileserver_id: FileserverId,
     verdict: String,
 }
 
-/// Observations that are younger than so much, by the database's clock.
+/// Returns observations newer than `max_age` by the database clock.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn voices(db: &Database, younger: Millis) -> Result<Vec<Voice>> {
-    let rows: Vec<VoiceRow> = on!(db, p => sqlx::query_as(
+/// Fails on a database error.
+pub async fn peer_reports(db: &Database, max_age: Millis) -> Result<Vec<PeerReport>> {
+    let rows: Vec<PeerReportRow> = on!(db, p => sqlx::query_as(
         "/* routing::voices */ SELECT observer, rack_id, fileserver_id, verdict FROM observations \
           WHERE at > (SELECT now FROM clock) - $1 ORDER BY observer, fileserver_id",
     )
-    .bind(younger).fetch_all(p).await)
-    .doing("reading what was seen of fileservers")?;
-    let voice = |row: VoiceRow| {
-        let health: Health = word(&row.verdict)?;
-        Ok::<_, DatabaseError>(Voice {
+    .bind(max_age).fetch_all(p).await)
+    .sql_context("reading fileserver observations")?;
+    let to_report = |row: PeerReportRow| {
+        let health: Health = parse_enum(&row.verdict)?;
+        Ok::<_, DatabaseError>(PeerReport {
             observer: row.observer,
             rack: row.rack_id,
             fileserver: row.fileserver_id,
             online: health == Health::Online,
         })
     };
-    rows.into_iter().map(voice).collect()
+    rows.into_iter().map(to_report).collect()
 }

@@ -1,41 +1,40 @@
-//! Rows as the engines give them, read into the model's nouns.
+//! Row types and their conversion to model types.
 //!
-//! A word or a checksum that this program does not know is an error that says so, never
-//! a guess. Statements list their columns: `*` would break prepared statements when a
-//! later program adds one.
+//! An unknown enum value or an invalid checksum is an error, never a guess. Statements list their
+//! columns, because `*` would break prepared statements when a later version adds one.
 
-use super::values::{checksum, small, word};
+use super::values::{checksum, to_u32, parse_enum};
 use super::{DatabaseError, Result};
 use crate::model::Millis;
 use crate::model::attempt::{Attempt, Plan};
-use crate::model::finding::{Deferral, Finding, Hints, Lane, Subject};
+use crate::model::finding::{Deferral, Finding, PlanHints, PriorityClass, Subject};
 use crate::model::fleet::{Fileserver, Replica, Repository};
 use crate::model::goal::GoalStatus;
 use crate::model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
 use sqlx::types::Json;
 
-/// Reads a whole answer.
-pub(crate) fn all<R, T>(rows: Vec<R>) -> Result<Vec<T>>
+/// Converts all rows to model types.
+pub(crate) fn convert_all<R, T>(rows: Vec<R>) -> Result<Vec<T>>
 where
     T: TryFrom<R, Error = DatabaseError>,
 {
     rows.into_iter().map(T::try_from).collect()
 }
 
-pub(crate) fn subject(text: &str) -> Result<Subject> {
-    Subject::parse(text).ok_or_else(|| DatabaseError::Unreadable(format!("a subject {text:?}")))
+pub(crate) fn parse_subject(text: &str) -> Result<Subject> {
+    Subject::parse(text).ok_or_else(|| DatabaseError::InvalidData(format!("invalid subject {text:?}")))
 }
 
-/// `id, name, object_format, bytes, wanted, seats, version, checksum, checksum_key, push_epoch, repair_epoch,
-/// write_lock_until, removed_at` of `repositories`.
+/// `id, name, object_format, bytes, wanted, seats, version, checksum, checksum_key, push_epoch,
+/// repair_epoch, write_lock_until, removed_at` of `repositories`.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct RepositoryRow {
     id: RepositoryId,
     name: String,
     object_format: String,
     bytes: i64,
-    wanted: i64,
-    seats: i64,
+    replication_factor: i64,
+    voter_count: i64,
     version: i64,
     checksum: Option<Vec<u8>>,
     checksum_key: Option<i64>,
@@ -52,10 +51,10 @@ impl TryFrom<RepositoryRow> for Repository {
         Ok(Self {
             id: row.id,
             name: row.name,
-            object_format: word(&row.object_format)?,
+            object_format: parse_enum(&row.object_format)?,
             bytes: row.bytes,
-            wanted: small(row.wanted, "wanted copies")?,
-            seats: small(row.seats, "seats")?,
+            replication_factor: to_u32(row.replication_factor, "replication factor")?,
+            voter_count: to_u32(row.voter_count, "seats")?,
             version: row.version,
             checksum: checksum(row.checksum.as_deref(), row.checksum_key)?,
             push_epoch: row.push_epoch,
@@ -66,8 +65,8 @@ impl TryFrom<RepositoryRow> for Repository {
     }
 }
 
-/// `repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync, out_of_sync_since, bytes,
-/// verified_at, damage, copied_from` of `replicas`.
+/// `repository_id, fileserver_id, state, version, checksum, checksum_key, in_sync,
+/// out_of_sync_since, bytes, verified_at, damage, copied_from` of `replicas`.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct ReplicaRow {
     repository_id: RepositoryId,
@@ -80,7 +79,7 @@ pub(crate) struct ReplicaRow {
     out_of_sync_since: Option<Millis>,
     bytes: i64,
     verified_at: Option<Millis>,
-    damage: Option<String>,
+    corruption: Option<String>,
     copied_from: Option<FileserverId>,
 }
 
@@ -91,20 +90,20 @@ impl TryFrom<ReplicaRow> for Replica {
         Ok(Self {
             repository_id: row.repository_id,
             fileserver_id: row.fileserver_id,
-            state: word(&row.state)?,
+            state: parse_enum(&row.state)?,
             version: row.version,
             checksum: checksum(row.checksum.as_deref(), row.checksum_key)?,
             in_sync: row.in_sync,
             out_of_sync_since: row.out_of_sync_since,
             bytes: row.bytes,
             verified_at: row.verified_at,
-            damage: row.damage,
+            corruption: row.corruption,
             copied_from: row.copied_from,
         })
     }
 }
 
-/// The columns of `fileservers` that the model knows, with the rack's name as `rack`.
+/// The columns of `fileservers` that the model uses, with the rack name as `rack`.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct FileserverRow {
     id: FileserverId,
@@ -116,7 +115,7 @@ pub(crate) struct FileserverRow {
     health: String,
     health_since: Millis,
     offline_ms: Millis,
-    counts: bool,
+    counts_for_replication: bool,
     empty_since: Option<Millis>,
     compared_start_id: Option<String>,
     start_id: Option<String>,
@@ -145,11 +144,11 @@ impl TryFrom<FileserverRow> for Fileserver {
             rack_id: row.rack_id,
             rack: row.rack,
             url: row.url,
-            intent: word(&row.intent)?,
-            health: word(&row.health)?,
+            intent: parse_enum(&row.intent)?,
+            health: parse_enum(&row.health)?,
             health_since: row.health_since,
             offline_ms: row.offline_ms,
-            counts: row.counts,
+            counts_for_replication: row.counts_for_replication,
             empty_since: row.empty_since,
             compared_start_id: row.compared_start_id,
             start_id: row.start_id,
@@ -170,18 +169,18 @@ impl TryFrom<FileserverRow> for Fileserver {
     }
 }
 
-/// `id, goal, subject, repair, lane, priority, reason, hints, evidence, opened_at, opened_evaluation, state,
-/// deferral, tries, ineffective, next_at` of `findings`.
+/// `id, goal, subject, repair, lane, priority, reason, hints, evidence, opened_at,
+/// opened_evaluation, state, deferral, tries, ineffective, next_at` of `findings`.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct FindingRow {
     id: FindingId,
     goal: String,
     subject: String,
     repair: Option<String>,
-    lane: i64,
+    priority_class: i64,
     priority: i32,
     reason: Option<String>,
-    hints: Json<Hints>,
+    hints: Json<PlanHints>,
     evidence: Json<serde_json::Map<String, serde_json::Value>>,
     opened_at: Millis,
     opened_evaluation: EvaluationId,
@@ -199,16 +198,16 @@ impl TryFrom<FindingRow> for Finding {
         Ok(Self {
             id: row.id,
             goal: row.goal,
-            subject: subject(&row.subject)?,
+            subject: parse_subject(&row.subject)?,
             repair: row.repair,
-            lane: Lane::from_sql(row.lane),
+            priority_class: PriorityClass::from_sql(row.priority_class),
             priority: row.priority,
             reason: row.reason,
             hints: row.hints.0,
             evidence: row.evidence.0,
             opened_at: row.opened_at,
             opened_evaluation: row.opened_evaluation,
-            state: word(&row.state)?,
+            state: parse_enum(&row.state)?,
             deferral: row.deferral.map(|deferral| deferral.0),
             tries: row.tries,
             ineffective: row.ineffective,
@@ -217,8 +216,8 @@ impl TryFrom<FindingRow> for Finding {
     }
 }
 
-/// `id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker, lease_until,
-/// queued_at, started_at, progress` of `attempts`.
+/// `id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker,
+/// lease_until, queued_at, started_at, progress` of `attempts`.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct AttemptRow {
     id: AttemptId,
@@ -228,7 +227,7 @@ pub(crate) struct AttemptRow {
     repair: String,
     number: i32,
     state: String,
-    lane: i64,
+    priority_class: i64,
     priority: i32,
     plan: Json<Plan>,
     epoch: i64,
@@ -247,11 +246,11 @@ impl TryFrom<AttemptRow> for Attempt {
             id: row.id,
             finding_id: row.finding_id,
             goal: row.goal,
-            subject: subject(&row.subject)?,
+            subject: parse_subject(&row.subject)?,
             repair: row.repair,
             number: row.number,
-            state: word(&row.state)?,
-            lane: Lane::from_sql(row.lane),
+            state: parse_enum(&row.state)?,
+            priority_class: PriorityClass::from_sql(row.priority_class),
             priority: row.priority,
             plan: row.plan.0,
             epoch: row.epoch,
@@ -264,30 +263,30 @@ impl TryFrom<AttemptRow> for Attempt {
     }
 }
 
-/// `goal, state, findings, at_least, evaluated_at, finished_at, took_ms, error, failures, file_error, digest, ended,
-/// gave_way, gave_way_at` of `goal_states`.
+/// `goal, state, findings, at_least, evaluated_at, finished_at, took_ms, error, failures,
+/// file_error, digest, ended, gave_way, gave_way_at` of `goal_states`.
 #[derive(Debug, sqlx::FromRow)]
 pub(crate) struct GoalStateRow {
     goal: String,
     state: String,
     findings: i64,
-    at_least: bool,
+    is_lower_bound: bool,
     evaluated_at: Option<Millis>,
     finished_at: Option<Millis>,
-    took_ms: Option<Millis>,
+    duration_ms: Option<Millis>,
     error: Option<String>,
     failures: i64,
     file_error: Option<String>,
     digest: Option<String>,
-    ended: Option<String>,
-    gave_way: Option<String>,
-    gave_way_at: Option<Millis>,
+    completed_digest: Option<String>,
+    rolled_back_digest: Option<String>,
+    rolled_back_at: Option<Millis>,
 }
 
-/// The digest of a text, without that of the values which were set over it.
-fn text_alone(mut ended: String) -> String {
-    ended.truncate(ended.find('+').unwrap_or(ended.len()));
-    ended
+/// Removes the digest of the overrides, leaving that of the goal definition.
+fn strip_override_digest(mut digest: String) -> String {
+    digest.truncate(digest.find('+').unwrap_or(digest.len()));
+    digest
 }
 
 impl TryFrom<GoalStateRow> for GoalStatus {
@@ -296,19 +295,19 @@ impl TryFrom<GoalStateRow> for GoalStatus {
     fn try_from(row: GoalStateRow) -> Result<Self> {
         Ok(Self {
             goal: row.goal,
-            state: word(&row.state)?,
+            state: parse_enum(&row.state)?,
             findings: row.findings,
-            at_least: row.at_least,
+            is_lower_bound: row.is_lower_bound,
             evaluated_at: row.evaluated_at,
             finished_at: row.finished_at,
-            took_ms: row.took_ms,
+            duration_ms: row.duration_ms,
             error: row.error,
             failures: row.failures,
             file_error: row.file_error,
             digest: row.digest,
-            ended: row.ended.map(text_alone),
-            gave_way: row.gave_way,
-            gave_way_at: row.gave_way_at,
+            completed_digest: row.completed_digest.map(strip_override_digest),
+            rolled_back_digest: row.rolled_back_digest,
+            rolled_back_at: row.rolled_back_at,
         })
     }
 }

@@ -1,71 +1,73 @@
-//! Private, migrated databases for tests, on either engine.
+//! Private, migrated test databases on either engine.
 //!
-//! Always compiled, because integration tests stand outside of this crate. A scratch
-//! database is gone when its value is dropped, also when the test failed.
+//! Always compiled, because integration tests are outside this crate. A scratch database is deleted
+//! on drop, even if the test failed.
 use super::{Database, Result};
 use std::sync::Arc;
 
-mod crowd;
-mod place;
+mod backlog;
+mod location;
 
-pub use crowd::Crowd;
-use place::Place;
+pub use backlog::SyntheticBacklog;
+use location::ScratchLocation;
 
-/// A migrated database that nobody else uses.
+/// A private, migrated database.
 #[derive(Debug)]
-pub struct Scratch {
+pub struct ScratchDatabase {
     database: Database,
-    place: Place,
-    /// What it is a copy of, which goes with the last copy.
-    _template: Arc<Place>,
+    location: ScratchLocation,
+    /// The template that this database was copied from. It is deleted with its last copy.
+    _template: Arc<ScratchLocation>,
 }
 
-impl Scratch {
-    /// One in a file of its own.
+impl ScratchDatabase {
+    /// Creates a database in a temporary file.
     ///
     /// # Errors
-    /// When the file cannot be made.
+    /// Fails if the file cannot be created.
     pub async fn sqlite() -> Result<Self> {
-        Self::copy(None).await
+        Self::from_template(None).await
     }
 
-    /// One on this server: `url` names a database that may be connected to, with a role that may create others.
+    /// Creates a database on a PostgreSQL server. `url` must name an existing database and a role
+    /// that can create others.
     ///
     /// # Errors
-    /// When the server refuses.
+    /// Fails if the server rejects the request.
     pub async fn postgres(url: &str) -> Result<Self> {
-        Self::copy(Some(url)).await
+        Self::from_template(Some(url)).await
     }
 
-    async fn copy(server: Option<&str>) -> Result<Self> {
-        let template = place::template(server).await?;
-        // From here on it is removed whatever happens.
-        let place = Place::like(&template).await?;
-        let database = Database::open(&place.url()).await?;
-        Ok(Self { database, place, _template: template })
+    async fn from_template(server: Option<&str>) -> Result<Self> {
+        let template = location::template(server).await?;
+        // From here on, dropping the value deletes the database.
+        let location = ScratchLocation::copy_of(&template).await?;
+        let database = Database::open(&location.url()).await?;
+        Ok(Self { database, location, _template: template })
     }
 
-    /// Another one on the same engine.
+    /// Creates another scratch database on the same engine.
     ///
     /// # Errors
-    /// When it cannot be made.
-    pub async fn like(&self) -> Result<Self> {
-        Self::copy(self.place.server()).await
+    /// Fails if it cannot be created.
+    pub async fn sibling(&self) -> Result<Self> {
+        Self::from_template(self.location.server()).await
     }
 
-    /// The database.
+    /// The database handle.
     #[must_use]
     pub const fn database(&self) -> &Database {
         &self.database
     }
 
-    /// Its URL, for processes of their own.
+    /// Connection URL, for child processes.
     #[must_use]
     pub fn url(&self) -> &str {
         self.database.url()
     }
 
-    /// Closes its connections and removes it. Dropping it removes it as well, and ends its connections.
+    /// Closes the connections and deletes the database. Dropping it also deletes it, terminating
+    /// its connections.
     pub async fn close(self) {
         self.database.close().await;
     }

@@ -1,10 +1,11 @@
 //! On-demand scrubs.
 //!
-//! A request sets `replicas.scrubbed_at` to 0. The replica then sorts first in the index that the goal
-//! `replicas-scrubbed` already reads, and the completed scrub clears the request by recording its time.
+//! A request sets `replicas.scrubbed_at` to 0. The replica then sorts first in the index that the
+//! goal `replicas-scrubbed` already reads, and the completed scrub clears the request by recording
+//! its time.
 
 use super::transaction::{Tx, retrying, within};
-use super::{Database, Doing, Result, on, repositories};
+use super::{Database, SqlContext, Result, on, repositories};
 use crate::model::Millis;
 use crate::model::id::{FileserverId, RepositoryId};
 use std::collections::BTreeMap;
@@ -24,17 +25,17 @@ pub async fn request(db: &Database, id: RepositoryId) -> Result<u64> {
 }
 
 async fn try_request(db: &Database, id: RepositoryId) -> Result<u64> {
-    let doing = "requesting a scrub";
+    let context = "requesting a scrub";
     let mut tx = Tx::begin(db).await?;
     repositories::lock(&mut tx, id).await?;
     let replicas = within!(&mut tx, c => sqlx::query(
         "/* scrubs::request */ UPDATE replicas SET scrubbed_at = $2 \
           WHERE repository_id = $1 AND state IN ('live', 'leaving')",
     )
-    .bind(id).bind(REQUESTED).execute(c).await.map(|done| done.rows_affected()))
-    .doing(doing)?;
-    // The finding of an earlier scrub may still be open. The next evaluation would count that scrub as ineffective
-    // and back off.
+    .bind(id).bind(REQUESTED).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
+    // The finding of an earlier scrub may still be open. The next evaluation would count that scrub
+    // as ineffective and back off.
     within!(&mut tx, c => sqlx::query(
         "/* scrubs::clear_backoff */ UPDATE findings SET state = 'waiting', deferral = NULL, repaired_at = NULL, \
            tries = 0, ineffective = 0, next_at = (SELECT now FROM clock) \
@@ -42,12 +43,13 @@ async fn try_request(db: &Database, id: RepositoryId) -> Result<u64> {
             AND repair IS NOT NULL AND ripe_at IS NULL",
     )
     .bind(id).bind(GOAL).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     tx.commit().await?;
     Ok(replicas)
 }
 
-/// Returns the time of each replica's last scrub, or [`REQUESTED`]. Omits replicas that were never scrubbed.
+/// Returns the time of each replica's last scrub, or [`REQUESTED`]. Omits replicas that were never
+/// scrubbed.
 ///
 /// # Errors
 /// When the database fails.
@@ -57,6 +59,6 @@ pub async fn times(db: &Database, id: RepositoryId) -> Result<BTreeMap<Fileserve
           WHERE repository_id = $1 AND scrubbed_at IS NOT NULL",
     )
     .bind(id).fetch_all(p).await)
-    .doing("reading scrub times")?;
+    .sql_context("reading scrub times")?;
     Ok(rows.into_iter().collect())
 }

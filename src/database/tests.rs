@@ -1,21 +1,21 @@
-//! Tests of the room. Each runs on SQLite, and on PostgreSQL where `TRUED_TEST_POSTGRES_URL` names a server.
+//! Database tests. Each runs on SQLite, and on PostgreSQL if `TRUED_TEST_POSTGRES_URL` is set.
 
-use super::scratch::Scratch;
+use super::scratch::ScratchDatabase;
 use super::{Database, Pools, fileservers, repositories};
 use crate::model::Millis;
 use crate::model::checksum::Checksum;
-use crate::model::finding::{Exception, Hints, Subject};
+use crate::model::finding::{Violation, PlanHints, Subject};
 use crate::model::fleet::{ObjectFormat, Repository};
 use crate::model::goal::SubjectKind;
-use crate::model::grant::{Part, Role};
+use crate::model::grant::{Component, Role};
 use crate::model::id::{FileserverId, RepositoryId};
 use base64::Engine as _;
 use sqlx::{Connection as _, PgConnection};
 use std::time::Duration;
 
 mod attempts;
-mod bounds;
-mod brakes;
+mod row_limit;
+mod circuit_breakers;
 mod dashboards;
 mod drains;
 mod findings;
@@ -23,20 +23,20 @@ mod floods;
 mod history;
 mod inventory;
 mod migrating;
-mod places;
+mod catalog;
 mod pushes;
 mod rebuild;
 mod removals;
 mod replicas;
 mod routing;
-mod samples;
+mod synthetic_fleet;
 pub(crate) mod statements;
-mod steering;
-mod suspects;
-mod together;
-mod verbs;
+mod overrides;
+mod candidates;
+mod concurrency;
+mod operator_actions;
 
-/// Runs a test's body on each engine that is there.
+/// Runs a test body on each available engine.
 macro_rules! on_each_engine {
     ($(async fn $name:ident($db:ident) $body:block)+) => { $(
         mod $name {
@@ -46,7 +46,7 @@ macro_rules! on_each_engine {
 
             #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
             async fn on_sqlite() {
-                let scratch = $crate::database::scratch::Scratch::sqlite().await.expect("a scratch database");
+                let scratch = $crate::database::scratch::ScratchDatabase::sqlite().await.expect("a scratch database");
                 body(scratch.database()).await;
                 scratch.close().await;
             }
@@ -62,47 +62,48 @@ macro_rules! on_each_engine {
 }
 pub(super) use on_each_engine;
 
-pub(crate) async fn postgres() -> Option<Scratch> {
+pub(crate) async fn postgres() -> Option<ScratchDatabase> {
     let url = std::env::var("TRUED_TEST_POSTGRES_URL").ok()?;
-    Some(Scratch::postgres(&url).await.expect("a scratch database on PostgreSQL"))
+    Some(ScratchDatabase::postgres(&url).await.expect("a scratch database on PostgreSQL"))
 }
 
-/// Ends a pool's sessions, three at least, while nobody uses them: its connections do not notice. A file has none.
-pub(crate) async fn end_sessions(scratch: &Scratch) {
+/// Terminates at least three idle sessions of the pool without its noticing. Does nothing on
+/// SQLite.
+pub(crate) async fn terminate_sessions(scratch: &ScratchDatabase) {
     let Pools::Postgres(server) = scratch.database().pools() else { return };
     let pool = server.pool();
     drop(futures::future::join_all((0..3).map(|_| pool.acquire())).await);
     while pool.num_idle() < 3 {
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    let mut another = PgConnection::connect(scratch.url()).await.expect("a connection");
+    let mut admin = PgConnection::connect(scratch.url()).await.expect("a connection");
     let text = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
                  WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
-    let ended: i64 = sqlx::query_scalar(text).fetch_one(&mut another).await.expect("ended");
-    assert!(ended >= 3, "{ended}");
+    let terminated: i64 = sqlx::query_scalar(text).fetch_one(&mut admin).await.expect("ended");
+    assert!(terminated >= 3, "{terminated}");
 }
 
-fn part(name: &str, byte: u8) -> Part {
+fn component(name: &str, byte: u8) -> Component {
     let public_key = base64::engine::general_purpose::STANDARD.encode([byte; 32]);
-    Part { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key }
+    Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key }
 }
 
-/// So many fileservers, each in a rack of its own, online and counting.
-async fn fileservers(db: &Database, many: u8) -> Vec<FileserverId> {
+/// Adds online, countable fileservers, each in its own rack.
+async fn fileservers(db: &Database, count: u8) -> Vec<FileserverId> {
     let mut ids = Vec::new();
-    for number in 1..=many {
+    for number in 1..=count {
         let name = format!("fs{number}");
-        let (rack, part) = (format!("rack{number}"), part(&name, number));
-        let id = fileservers::add(db, &name, &rack, "http://127.0.0.1:1", &part).await;
+        let (rack, component) = (format!("rack{number}"), component(&name, number));
+        let id = fileservers::add(db, &name, &rack, "http://127.0.0.1:1", &component).await;
         ids.push(id.expect("a new fileserver"));
     }
     let verdicts: Vec<_> = ids.iter().map(|&id| online(id)).collect();
-    fileservers::record_verdicts(db, &verdicts).await.expect("verdicts");
+    fileservers::record_assessments(db, &verdicts).await.expect("verdicts");
     ids
 }
 
-fn online(id: FileserverId) -> fileservers::Verdict {
-    fileservers::Verdict {
+fn online(id: FileserverId) -> fileservers::HealthAssessment {
+    fileservers::HealthAssessment {
         id,
         health: crate::model::fleet::Health::Online,
         health_since: 1,
@@ -112,82 +113,83 @@ fn online(id: FileserverId) -> fileservers::Verdict {
     }
 }
 
-fn sum(byte: u8) -> Checksum {
+fn test_checksum(byte: u8) -> Checksum {
     Checksum { key: 1, sum: [byte; 32] }
 }
 
-/// A repository whose copies on these fileservers are whole, at version 1 with the checksum `sum(1)`.
-async fn repository(db: &Database, name: &str, wanted: u32, on: &[FileserverId]) -> Repository {
+/// Creates a repository with healthy replicas on these fileservers, at version 1 with the test
+/// checksum for byte 1.
+async fn repository(db: &Database, name: &str, replication_factor: u32, on: &[FileserverId]) -> Repository {
     let import =
-        repositories::plan_import(db, name, ObjectFormat::Sha1, wanted, 10, on).await.expect("a plan");
+        repositories::plan_import(db, name, ObjectFormat::Sha1, replication_factor, 10, on).await.expect("a plan");
     let holders: Vec<_> = on.iter().map(|&id| (id, 100)).collect();
-    repositories::finish_import(db, import.id, &sum(1), &holders).await.expect("an import")
+    repositories::finish_import(db, import.id, &test_checksum(1), &holders).await.expect("an import")
 }
 
-fn about(subject: Subject, priority: i32) -> Exception {
+fn violation(subject: Subject, priority: i32) -> Violation {
     let evidence = serde_json::json!({ "countable": 2, "ratio": 0.5, "name": "ü\"x" });
     let serde_json::Value::Object(evidence) = evidence else { unreachable!() };
-    Exception {
+    Violation {
         subject,
         priority,
         reason: Some("two of three".to_owned()),
-        hints: Hints::default(),
+        hints: PlanHints::default(),
         evidence,
     }
 }
 
-fn repository_rows(ids: impl IntoIterator<Item = i64>) -> Vec<Exception> {
-    ids.into_iter().map(|id| about(Subject::Repository(RepositoryId(id)), 100)).collect()
+fn repository_rows(ids: impl IntoIterator<Item = i64>) -> Vec<Violation> {
+    ids.into_iter().map(|id| violation(Subject::Repository(RepositoryId(id)), 100)).collect()
 }
 
-fn goal(name: &str, began_at: Millis) -> super::findings::MergeInto {
-    super::findings::MergeInto {
+fn merge_target(name: &str, began_at: Millis) -> super::findings::MergeParams {
+    super::findings::MergeParams {
         goal: name.to_owned(),
         digest: "d".to_owned(),
         subject: SubjectKind::Repository,
         repair: Some("re-replicate".to_owned()),
-        last_copies: false,
+        last_replicas: false,
         began_at,
         lag_ms: 0,
         backoff_ms: vec![0, 60_000],
         stuck_after: 3,
-        in_a_row: 1,
-        brake: None,
-        removes: false,
-        most: 500_000,
+        required_evaluations: 1,
+        breaker: None,
+        removes_replicas: false,
+        max_findings: 500_000,
     }
 }
 
-/// Merges these rows as an evaluation that begins now.
-async fn evaluate(db: &Database, name: &str, rows: &[Exception]) -> super::findings::Merged {
+/// Merges `rows` as an evaluation that starts now.
+async fn evaluate(db: &Database, name: &str, rows: &[Violation]) -> super::findings::MergeSummary {
     let now = db.now().await.expect("the clock");
-    merge(db, goal(name, now), rows).await
+    merge(db, merge_target(name, now), rows).await
 }
 
 async fn merge(
     db: &Database,
-    into: super::findings::MergeInto,
-    rows: &[Exception],
-) -> super::findings::Merged {
-    let mut merge = super::findings::Merge::begin(db, into).await.expect("a merge");
+    into: super::findings::MergeParams,
+    rows: &[Violation],
+) -> super::findings::MergeSummary {
+    let mut merge = super::findings::FindingMerge::begin(db, into).await.expect("a merge");
     for chunk in rows.chunks(1_000) {
         merge.add(chunk).await.expect("rows");
     }
     merge.finish(5).await.expect("merged")
 }
 
-/// The number that one statement without parameters answers.
-async fn number(db: &Database, text: &'static str) -> i64 {
+/// Runs a parameterless query that returns one integer.
+async fn query_i64(db: &Database, text: &'static str) -> i64 {
     super::on!(db, p => sqlx::query_scalar(text).fetch_one(p).await).expect("a number")
 }
 
-/// Runs one statement that no room has, to make a situation.
-async fn make(db: &Database, text: &'static str) {
+/// Executes raw SQL to set up a state that the database API cannot.
+async fn execute(db: &Database, text: &'static str) {
     super::on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).expect("made");
 }
 
-/// Waits until the database's clock has moved on, so that a later moment is later.
-async fn next_moment(db: &Database) -> Millis {
+/// Waits until the database clock advances, so that later timestamps are strictly greater.
+async fn next_tick(db: &Database) -> Millis {
     let before = db.now().await.expect("the clock");
     loop {
         let now = db.now().await.expect("the clock");

@@ -1,15 +1,16 @@
 //! Statement timeouts, so that a bad query plan fails with an error instead of stalling its caller.
 //!
-//! PostgreSQL enforces `statement_timeout`. SQLite has no such setting: a progress handler interrupts statements
-//! after a deadline, which is set each time a connection leaves the pool. Goals have their own timeouts.
+//! PostgreSQL enforces `statement_timeout`. SQLite has no such setting: a progress handler
+//! interrupts statements after a deadline, which is set each time a connection leaves the pool.
+//! Goals have their own timeouts.
 
 use super::transaction::Tx;
-use super::{Database, Doing as _, Result};
+use super::{Database, SqlContext as _, Result};
 use sqlx::{PgConnection, SqliteConnection};
 use std::time::{Duration, Instant};
 
-/// Limit for ordinary statements. The slowest one measured, a candidate refresh after a rack failure in a fleet of
-/// 38 million repositories, takes about 30 s.
+/// Limit for ordinary statements. The slowest one measured, a candidate refresh after a rack
+/// failure in a fleet of 38 million repositories, takes about 30 s.
 pub(super) const DEFAULT: Duration = Duration::from_mins(2);
 
 /// Limit for statements that read or write whole tables on purpose.
@@ -20,9 +21,9 @@ const CHECK_EVERY: i32 = 100_000;
 
 /// Applies [`DEFAULT`] to a session, unless the operator has configured a `statement_timeout`.
 pub(super) async fn limit_postgres(connection: &mut PgConnection) -> sqlx::Result<()> {
-    let text = "/* timeouts::session, postgres */ SELECT set_config('statement_timeout', $1, false) \
+    let sql = "/* timeouts::session, postgres */ SELECT set_config('statement_timeout', $1, false) \
                  WHERE current_setting('statement_timeout') = '0'";
-    sqlx::query(text).bind(DEFAULT.as_millis().to_string()).execute(connection).await.map(drop)
+    sqlx::query(sql).bind(DEFAULT.as_millis().to_string()).execute(connection).await.map(drop)
 }
 
 /// Interrupts any statement that is still running on this connection after `timeout`.
@@ -37,13 +38,13 @@ pub(super) async fn begin(db: &Database, timeout: Duration) -> Result<Tx> {
     let mut tx = Tx::begin(db).await?;
     let result = match &mut tx {
         Tx::Sqlite(transaction) => limit_sqlite(transaction, timeout).await,
-        Tx::Apart(connection) => limit_sqlite(connection, timeout).await,
-        Tx::Postgres(transaction, leash) => {
-            let text = "/* timeouts::begin, postgres */ SELECT set_config('statement_timeout', $1, true)";
-            let query = sqlx::query(text).bind(timeout.as_millis().to_string());
-            leash.hold(query.execute(&mut **transaction)).await.map(drop)
+        Tx::Dedicated(connection) => limit_sqlite(connection, timeout).await,
+        Tx::Postgres(transaction, handle) => {
+            let sql = "/* timeouts::begin, postgres */ SELECT set_config('statement_timeout', $1, true)";
+            let query = sqlx::query(sql).bind(timeout.as_millis().to_string());
+            handle.run(query.execute(&mut **transaction)).await.map(drop)
         }
     };
-    result.doing("setting a statement timeout")?;
+    result.sql_context("setting a statement timeout")?;
     Ok(tx)
 }

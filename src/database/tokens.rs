@@ -1,213 +1,214 @@
-//! Tokens of those who ask the API, and browsers that logged in with one. Hashes alone are kept here.
+//! API tokens and the browser sessions created with them. Only hashes are stored.
 //!
-//! A name is given once: the audit tells who by it.
+//! Token names are never reused, because the audit log identifies actors by them.
 use super::transaction::{Tx, within};
-use super::values::word;
-use super::{Database, DatabaseError, Doing, Result, on, on_writer};
+use super::values::parse_enum;
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
 use crate::model::Millis;
 use crate::model::operator::{Operator, OperatorRole};
 
-/// Most tokens, withdrawn ones too: programs that make one a run have found a way around their end.
-const MOST: i64 = 10_000;
+/// Maximum number of tokens, including revoked ones. Stops scripts that create a token per run to
+/// evade expiry.
+const MAX_TOKENS: i64 = 10_000;
 
-/// Most browsers that are logged in with one token; the ones that end first give way.
-const LOGINS: i64 = 100;
+/// Maximum number of sessions per token. Those that expire first are evicted.
+const MAX_SESSIONS_PER_TOKEN: i64 = 100;
 
-/// A use is noted when the last note is older than this: a scrape every few seconds writes nothing.
-const NOTED_EVERY: Millis = 600_000;
+/// Minimum interval between updates of `used_at`, so that frequent scrapes cause no writes.
+const USAGE_UPDATE_INTERVAL_MS: Millis = 600_000;
 
-/// One token, as people see it.
+/// Token metadata for display.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
 pub struct TokenRow {
-    /// Its name.
+    /// Token name.
     pub name: String,
-    /// What its holder may.
+    /// The role that the token grants.
     pub role: String,
-    /// When it was made.
+    /// Creation time.
     pub created_at: Millis,
-    /// Who made it.
+    /// The operator who created it.
     pub created_by: String,
-    /// When it ends; none: never.
+    /// Expiry time, if any.
     pub expires_at: Option<Millis>,
-    /// When it was last used, to ten minutes.
+    /// Time of last use, accurate to ten minutes.
     pub used_at: Option<Millis>,
-    /// When it was withdrawn.
-    pub withdrawn_at: Option<Millis>,
+    /// Revocation time.
+    pub revoked_at: Option<Millis>,
 }
 
-/// A token that is to be.
+/// Parameters for creating a token.
 #[derive(Debug, Clone, Copy)]
 pub struct NewToken<'a> {
-    /// Its name.
+    /// Token name.
     pub name: &'a str,
-    /// What its holder may.
+    /// The role that the token grants.
     pub role: OperatorRole,
-    /// Its hash.
+    /// Hash of the secret.
     pub hash: &'a [u8; 32],
-    /// Who makes it.
-    pub by: &'a str,
-    /// How long it is good; none: until it is withdrawn.
-    pub lasts: Option<Millis>,
+    /// The operator who creates it.
+    pub created_by: &'a str,
+    /// Lifetime, or `None` if it is valid until revoked.
+    pub ttl: Option<Millis>,
 }
 
-/// Whose a hash is.
+/// The token that matches a token or session hash.
 #[derive(sqlx::FromRow)]
-struct Holder {
+struct TokenOwnerRow {
     name: String,
     role: String,
     used_at: Option<Millis>,
     now: Millis,
 }
 
-/// Makes a token, and says when it ends.
+/// Creates a token and returns its expiry time.
 ///
 /// # Errors
-/// When its name was given before, there are too many, or the engine fails.
+/// Fails if the name was used before or the token limit is reached, or on a database error.
 pub async fn create(db: &Database, new: &NewToken<'_>) -> Result<Option<Millis>> {
-    let doing = "making a token";
-    let made: Option<Option<Millis>> = on_writer!(db, p => sqlx::query_scalar(
+    let context = "creating a token";
+    let created: Option<Option<Millis>> = on_writer!(db, p => sqlx::query_scalar(
         "/* tokens::create */ INSERT INTO tokens (name, hash, role, created_at, created_by, expires_at) \
          SELECT $1, $2, $3, now, $4, now + $5 FROM clock WHERE (SELECT count(*) FROM tokens) < $6 \
          ON CONFLICT (name) DO NOTHING RETURNING expires_at",
     )
-    .bind(new.name).bind(new.hash.as_slice()).bind(new.role.as_str()).bind(new.by).bind(new.lasts).bind(MOST)
+    .bind(new.name).bind(new.hash.as_slice()).bind(new.role.as_str()).bind(new.created_by).bind(new.ttl).bind(MAX_TOKENS)
     .fetch_optional(p).await)
-    .doing(doing)?;
-    if let Some(expires_at) = made {
+    .sql_context(context)?;
+    if let Some(expires_at) = created {
         return Ok(expires_at);
     }
     let taken: i64 = on!(db, p => sqlx::query_scalar(
         "/* tokens::is_taken */ SELECT count(*) FROM tokens WHERE name = $1",
     )
     .bind(new.name).fetch_one(p).await)
-    .doing(doing)?;
-    Err(DatabaseError::Refused(if taken > 0 {
+    .sql_context(context)?;
+    Err(DatabaseError::Rejected(if taken > 0 {
         format!(
-            "a token was called {} before: the audit tells who by its name, so it is given once",
+            "token name {} was already used; names identify actors in the audit log and cannot be reused",
             new.name
         )
     } else {
-        format!("there are {MOST} tokens, which is the most: use one for longer")
+        format!("the limit of {MAX_TOKENS} tokens is reached; reuse existing tokens")
     }))
 }
 
-/// Tokens by name, after one.
+/// Returns a page of tokens with names after `after`, ordered by name.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn page(db: &Database, after: &str, limit: i64) -> Result<Vec<TokenRow>> {
     on!(db, p => sqlx::query_as(
         "/* tokens::page */ SELECT name, role, created_at, created_by, expires_at, used_at, withdrawn_at \
            FROM tokens WHERE name > $1 ORDER BY name LIMIT $2",
     )
     .bind(after).bind(limit).fetch_all(p).await)
-    .doing("reading the tokens")
+    .sql_context("listing tokens")
 }
 
-/// One token by its name.
+/// Returns the token with this name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn named(db: &Database, name: &str) -> Result<Option<TokenRow>> {
+/// Fails on a database error.
+pub async fn by_name(db: &Database, name: &str) -> Result<Option<TokenRow>> {
     on!(db, p => sqlx::query_as(
         "/* tokens::named */ SELECT name, role, created_at, created_by, expires_at, used_at, withdrawn_at \
            FROM tokens WHERE name = $1",
     )
     .bind(name).fetch_optional(p).await)
-    .doing("reading a token")
+    .sql_context("reading a token")
 }
 
-/// Withdraws a token and logs its browsers out; whether it was good until now.
+/// Revokes a token and ends its sessions. Returns `false` if it is unknown or already revoked.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn withdraw(db: &Database, name: &str) -> Result<bool> {
-    let doing = "withdrawing a token";
+/// Fails on a database error.
+pub async fn revoke(db: &Database, name: &str) -> Result<bool> {
+    let context = "revoking a token";
     let mut tx = Tx::begin(db).await?;
-    let withdrawn = within!(&mut tx, c => sqlx::query(
+    let revoked = within!(&mut tx, c => sqlx::query(
         "/* tokens::withdraw */ UPDATE tokens SET withdrawn_at = (SELECT now FROM clock) \
           WHERE name = $1 AND withdrawn_at IS NULL",
     )
-    .bind(name).execute(c).await.map(|done| done.rows_affected()))
-    .doing(doing)?;
+    .bind(name).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query("/* tokens::log_all_out */ DELETE FROM logins WHERE token = $1")
         .bind(name).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     tx.commit().await?;
-    Ok(withdrawn > 0)
+    Ok(revoked > 0)
 }
 
-/// Whose token this is, if it is good now.
+/// Returns the operator for a token hash, if the token is valid.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn holder(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
-    let found: Option<Holder> = on!(db, p => sqlx::query_as(
+/// Fails on a database error.
+pub async fn authenticate(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
+    let found: Option<TokenOwnerRow> = on!(db, p => sqlx::query_as(
         "/* tokens::holder */ SELECT t.name, t.role, t.used_at, c.now FROM tokens t, clock c \
           WHERE t.hash = $1 AND t.withdrawn_at IS NULL AND (t.expires_at IS NULL OR t.expires_at > c.now)",
     )
     .bind(hash.as_slice()).fetch_optional(p).await)
-    .doing("looking whose a token is")?;
-    known(db, found).await
+    .sql_context("authenticating a token")?;
+    resolve_operator(db, found).await
 }
 
-/// Who logged in with this cookie, if that is good now.
+/// Returns the operator for a session cookie hash, if the session is valid.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn logged_in(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
-    let found: Option<Holder> = on!(db, p => sqlx::query_as(
+/// Fails on a database error.
+pub async fn authenticate_session(db: &Database, hash: &[u8; 32]) -> Result<Option<Operator>> {
+    let found: Option<TokenOwnerRow> = on!(db, p => sqlx::query_as(
         "/* tokens::logged_in */ SELECT t.name, t.role, t.used_at, c.now \
            FROM logins l JOIN tokens t ON t.name = l.token, clock c \
           WHERE l.hash = $1 AND l.expires_at > c.now AND t.withdrawn_at IS NULL \
             AND (t.expires_at IS NULL OR t.expires_at > c.now)",
     )
     .bind(hash.as_slice()).fetch_optional(p).await)
-    .doing("looking who logged in")?;
-    known(db, found).await
+    .sql_context("authenticating a session")?;
+    resolve_operator(db, found).await
 }
 
-async fn known(db: &Database, found: Option<Holder>) -> Result<Option<Operator>> {
-    let Some(holder) = found else { return Ok(None) };
-    if holder.used_at.is_none_or(|at| holder.now - at >= NOTED_EVERY) {
-        let noted = on_writer!(db, p => sqlx::query("/* tokens::used */ UPDATE tokens SET used_at = $2 WHERE name = $1")
-            .bind(&holder.name).bind(holder.now).execute(p).await.map(drop))
-        .doing("noting that a token was used");
-        // People look at the fleet also while its database takes no writes.
-        if let Err(error) = noted {
-            tracing::debug!(error = &error as &dyn std::error::Error, "a token's use was not noted");
+async fn resolve_operator(db: &Database, found: Option<TokenOwnerRow>) -> Result<Option<Operator>> {
+    let Some(owner) = found else { return Ok(None) };
+    if owner.used_at.is_none_or(|at| owner.now - at >= USAGE_UPDATE_INTERVAL_MS) {
+        let recorded = on_writer!(db, p => sqlx::query("/* tokens::used */ UPDATE tokens SET used_at = $2 WHERE name = $1")
+            .bind(&owner.name).bind(owner.now).execute(p).await.map(drop))
+        .sql_context("recording token use");
+        // Authentication must still work while the database is read-only.
+        if let Err(error) = recorded {
+            tracing::debug!(error = &error as &dyn std::error::Error, "failed to record token use");
         }
     }
-    Ok(Some(Operator { role: word(&holder.role)?, name: holder.name }))
+    Ok(Some(Operator { role: parse_enum(&owner.role)?, name: owner.name }))
 }
 
-/// Keeps that a browser logged in with a token, and forgets those whose time is over.
+/// Creates a browser session for a token and deletes expired sessions.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn log_in(db: &Database, token: &str, hash: &[u8; 32], lasts: Millis) -> Result<()> {
-    let doing = "logging somebody in";
+/// Fails on a database error.
+pub async fn create_session(db: &Database, token: &str, hash: &[u8; 32], ttl: Millis) -> Result<()> {
+    let context = "creating a session";
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query(
         "/* tokens::forget_logins */ DELETE FROM logins WHERE expires_at <= (SELECT now FROM clock) OR token = $1 \
             AND hash NOT IN (SELECT hash FROM logins WHERE token = $1 ORDER BY expires_at DESC LIMIT $2)",
     )
-    .bind(token).bind(LOGINS - 1).execute(c).await.map(drop))
-    .doing(doing)?;
+    .bind(token).bind(MAX_SESSIONS_PER_TOKEN - 1).execute(c).await.map(drop))
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
         "/* tokens::log_in */ INSERT INTO logins (hash, token, expires_at) SELECT $1, $2, now + $3 FROM clock",
     )
-    .bind(hash.as_slice()).bind(token).bind(lasts).execute(c).await.map(drop))
-    .doing(doing)?;
+    .bind(hash.as_slice()).bind(token).bind(ttl).execute(c).await.map(drop))
+    .sql_context(context)?;
     tx.commit().await
 }
 
-/// Forgets a browser.
+/// Deletes a browser session.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn log_out(db: &Database, hash: &[u8; 32]) -> Result<()> {
+/// Fails on a database error.
+pub async fn delete_session(db: &Database, hash: &[u8; 32]) -> Result<()> {
     on_writer!(db, p => sqlx::query("/* tokens::log_out */ DELETE FROM logins WHERE hash = $1")
         .bind(hash.as_slice()).execute(p).await.map(drop))
-    .doing("logging somebody out")
+    .sql_context("deleting a session")
 }

@@ -1,42 +1,41 @@
-//! One transaction on either engine.
+//! Transactions on either engine.
 //!
-//! On SQLite it takes the file's write lock when it begins (`BEGIN IMMEDIATE`), so that
-//! it never fails half-way because another process wrote first. On PostgreSQL it is at
-//! read-committed, waits for locks a bounded time, and is ended by the server when its
-//! process stops in the middle of it.
+//! On SQLite, a transaction takes the write lock up front (`BEGIN IMMEDIATE`), so it cannot fail
+//! midway because another process wrote first. On PostgreSQL, it runs at read committed with a lock
+//! timeout, and the server aborts it if the client stalls.
 
-use super::file::File;
-use super::server::{Leash, Server};
-use super::{Database, DatabaseError, Doing, Engine, Pools, Result, timeouts};
+use super::sqlite::SqliteBackend;
+use super::postgres::{PoolHandle, PostgresBackend};
+use super::{Database, DatabaseError, SqlContext, Engine, Pools, Result, timeouts};
 use sqlx::sqlite::SqliteConnection;
 use sqlx::{Connection, Postgres, Sqlite, Transaction};
 
-/// How often a write that collided with another is tried.
-const TRIES: u32 = 5;
+/// Maximum number of attempts for a transaction that conflicts with another.
+const MAX_ATTEMPTS: u32 = 5;
 
-/// How a transaction begins on a server, in one round trip: so long it waits for locks, and so long the server waits for
-/// the next statement of a process that may have stopped.
+/// Begins a PostgreSQL transaction and sets its lock and idle timeouts in one round trip.
 const BEGIN: &str = "BEGIN /* transaction::begin */; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '60s'";
-const BEGIN_LIGHTLY: &str = "BEGIN /* transaction::begin_lightly */; SET LOCAL lock_timeout = '10s'; \
+const BEGIN_NON_DURABLE: &str = "BEGIN /* transaction::begin_lightly */; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '60s'; SET LOCAL synchronous_commit = off";
-/// Rows come in as slowly as a goal computes; nobody waits for these locks until [`Tx::write`].
-const BEGIN_LONG: &str = "BEGIN /* transaction::apart */; SET LOCAL lock_timeout = '10s'; \
+/// Uses a long idle timeout, because rows arrive as slowly as the goal produces them. The
+/// transaction blocks no other until [`Tx::write`].
+const BEGIN_STAGING: &str = "BEGIN /* transaction::apart */; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '15min'";
-/// The next one on the same connection, bound as after [`Tx::write`].
-const GO_ON: &str = "COMMIT /* transaction::go_on */ AND CHAIN; SET LOCAL lock_timeout = '10s'; \
+/// Commits and chains a new transaction with the same timeouts as after [`Tx::write`].
+const COMMIT_AND_CHAIN: &str = "COMMIT /* transaction::go_on */ AND CHAIN; SET LOCAL lock_timeout = '10s'; \
      SET LOCAL idle_in_transaction_session_timeout = '15s'";
 
-/// A transaction that may write. Dropped, it is undone.
+/// A read-write transaction. Rolls back when dropped.
 #[derive(Debug)]
 pub(crate) enum Tx {
     Sqlite(Transaction<'static, Sqlite>),
-    /// A connection of its own, outside of the pools: see [`Tx::apart`].
-    Apart(SqliteConnection),
-    Postgres(Transaction<'static, Postgres>, Leash),
+    /// A dedicated SQLite connection outside the pools; see [`Tx::begin_staging`].
+    Dedicated(SqliteConnection),
+    Postgres(Transaction<'static, Postgres>, PoolHandle),
 }
 
-/// Runs one statement of a transaction: `within!(tx, c => sqlx::query("…").execute(c).await)`.
+/// Runs one statement in a transaction: `within!(tx, c => sqlx::query("…").execute(c).await)`.
 macro_rules! within {
     ($tx:expr, $connection:ident => $body:expr) => {
         match $tx {
@@ -44,26 +43,26 @@ macro_rules! within {
                 let $connection = &mut **transaction;
                 $body
             }
-            $crate::database::transaction::Tx::Apart(connection) => {
+            $crate::database::transaction::Tx::Dedicated(connection) => {
                 let $connection = &mut *connection;
                 $body
             }
-            $crate::database::transaction::Tx::Postgres(transaction, leash) => {
+            $crate::database::transaction::Tx::Postgres(transaction, handle) => {
                 let $connection = &mut **transaction;
-                leash.hold(async { $body }).await
+                handle.run(async { $body }).await
             }
         }
     };
 }
 pub(crate) use within;
 
-/// Runs a whole transaction again, a few times, when it collided with another and was undone.
+/// Retries a whole transaction a few times if it was rolled back because of a conflict.
 macro_rules! retrying {
     ($attempt:expr) => {{
         let mut tried = 0;
         loop {
             match $attempt {
-                Err(error) if $crate::database::transaction::again(&error, &mut tried).await => {}
+                Err(error) if $crate::database::transaction::should_retry(&error, &mut tried).await => {}
                 result => break result,
             }
         }
@@ -71,115 +70,119 @@ macro_rules! retrying {
 }
 pub(crate) use retrying;
 
-/// Whether to try again, after a short wait.
-pub(crate) async fn again(error: &DatabaseError, tried: &mut u32) -> bool {
-    *tried += 1;
-    if !error.is_collision() || *tried >= TRIES {
+/// Returns whether to retry, after sleeping for the backoff.
+pub(crate) async fn should_retry(error: &DatabaseError, attempts: &mut u32) -> bool {
+    *attempts += 1;
+    if !error.is_conflict() || *attempts >= MAX_ATTEMPTS {
         return false;
     }
-    tokio::time::sleep(std::time::Duration::from_millis(10 << *tried)).await;
+    tokio::time::sleep(std::time::Duration::from_millis(10 << *attempts)).await;
     true
 }
 
 impl Tx {
-    /// Begins one, with who changes what, if the database was handed that: both stand, or neither.
+    /// Begins a transaction and writes the handle's pending audit entries in it, so that they
+    /// commit atomically with the change.
     pub(crate) async fn begin(db: &Database) -> Result<Self> {
         let mut tx = match db.pools() {
-            Pools::Sqlite(pools) => Self::in_file(pools, "BEGIN IMMEDIATE").await?,
-            Pools::Postgres(server) => Self::on_server(server, BEGIN).await?,
+            Pools::Sqlite(pools) => Self::begin_sqlite(pools, "BEGIN IMMEDIATE").await?,
+            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN).await?,
         };
-        for note in db.notes() {
-            // On the heap: most transactions have none, and their futures stay small.
-            Box::pin(note.keep(&mut tx)).await?;
+        for entry in db.audit_entries() {
+            // Boxed to keep the future small; most transactions have no audit entry.
+            Box::pin(entry.insert(&mut tx)).await?;
         }
         Ok(tx)
     }
 
-    /// Begins one that may be lost when the database's machine dies in the same second, and then with all that came after
-    /// it: its commit waits for no disk. For what is found out anew, and on which nothing outside of SQL was built.
-    pub(crate) async fn begin_lightly(db: &Database) -> Result<Self> {
+    /// Begins a transaction whose commit does not wait for the disk. A crash of the database host
+    /// within about a second may lose it and all later transactions. Use it only for data that can
+    /// be recomputed and has no effects outside the database.
+    pub(crate) async fn begin_non_durable(db: &Database) -> Result<Self> {
         match db.pools() {
-            // The pool's next one waits for the disk again: see `file`.
+            // The pool restores `synchronous = FULL` for the next user; see
+            // [`SqliteBackend::open`].
             Pools::Sqlite(pools) => {
-                Self::in_file(pools, "PRAGMA synchronous = NORMAL; BEGIN IMMEDIATE").await
+                Self::begin_sqlite(pools, "PRAGMA synchronous = NORMAL; BEGIN IMMEDIATE").await
             }
-            Pools::Postgres(server) => Self::on_server(server, BEGIN_LIGHTLY).await,
+            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN_NON_DURABLE).await,
         }
     }
 
-    /// Begins one that first collects rows in a temporary table, and writes only after [`Tx::write`]. On `SQLite`
-    /// it has a connection of its own and locks nothing until then, so that nobody waits for the collecting.
-    pub(crate) async fn apart(db: &Database) -> Result<Self> {
+    /// Begins a transaction that collects rows in a temporary table and writes shared tables only
+    /// after [`Tx::write`]. On SQLite it uses a dedicated connection and takes no lock until then.
+    pub(crate) async fn begin_staging(db: &Database) -> Result<Self> {
         match db.pools() {
             Pools::Sqlite(pools) => {
-                pools.connect().await.doing("opening the database file once more").map(Self::Apart)
+                pools.connect().await.sql_context("opening a dedicated database connection").map(Self::Dedicated)
             }
-            Pools::Postgres(server) => Self::on_server(server, BEGIN_LONG).await,
+            Pools::Postgres(server) => Self::begin_postgres(server, BEGIN_STAGING).await,
         }
     }
 
-    async fn in_file(file: &File, begin: &'static str) -> Result<Self> {
-        retrying!(file.write.begin_with(begin).await.doing("beginning a transaction")).map(Self::Sqlite)
+    async fn begin_sqlite(file: &SqliteBackend, begin: &'static str) -> Result<Self> {
+        retrying!(file.write.begin_with(begin).await.sql_context("beginning a transaction")).map(Self::Sqlite)
     }
 
-    async fn on_server(server: &Server, begin: &'static str) -> Result<Self> {
-        let leash = server.leash();
-        let transaction = leash.begin(begin).await.doing("beginning a transaction")?;
-        Ok(Self::Postgres(transaction, leash))
+    async fn begin_postgres(server: &PostgresBackend, begin: &'static str) -> Result<Self> {
+        let handle = server.pool_handle();
+        let transaction = handle.begin(begin).await.sql_context("beginning a transaction")?;
+        Ok(Self::Postgres(transaction, handle))
     }
 
-    /// From here on others wait for its locks: it takes `SQLite`'s write lock on a connection of its own, and a server
-    /// no longer waits for its process as it did while rows came in.
-    pub(crate) async fn write(&mut self) -> Result<()> {
-        let doing = "beginning to write";
+    /// Starts the write phase, whose locks block other writers. Takes the write lock on a dedicated
+    /// SQLite connection, or shortens the idle timeout on PostgreSQL.
+    pub(crate) async fn start_writing(&mut self) -> Result<()> {
+        let context = "starting a transaction's write phase";
         match self {
             Self::Sqlite(_) => Ok(()),
-            Self::Apart(connection) => {
-                timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.doing(doing)?;
-                retrying!(sqlx::query("BEGIN IMMEDIATE").execute(&mut *connection).await.doing(doing))
+            Self::Dedicated(connection) => {
+                timeouts::limit_sqlite(connection, timeouts::DEFAULT).await.sql_context(context)?;
+                retrying!(sqlx::query("BEGIN IMMEDIATE").execute(&mut *connection).await.sql_context(context))
                     .map(drop)
             }
-            Self::Postgres(transaction, leash) => {
-                let text = "/* transaction::write, postgres */ \
+            Self::Postgres(transaction, handle) => {
+                let sql = "/* transaction::write, postgres */ \
                             SELECT set_config('idle_in_transaction_session_timeout', '15s', true)";
-                leash.hold(sqlx::query(text).execute(&mut **transaction)).await.map(drop).doing(doing)
+                handle.run(sqlx::query(sql).execute(&mut **transaction)).await.map(drop).sql_context(context)
             }
         }
     }
 
-    /// The engine it runs on.
+    /// Returns the database engine.
     pub(crate) const fn engine(&self) -> Engine {
         match self {
-            Self::Sqlite(_) | Self::Apart(_) => Engine::Sqlite,
+            Self::Sqlite(_) | Self::Dedicated(_) => Engine::Sqlite,
             Self::Postgres(..) => Engine::Postgres,
         }
     }
 
-    /// Marks a place in it, or goes back to one. Not on `SQLite`: who has the file's write lock meets nobody.
-    pub(crate) async fn savepoint(&mut self, text: &'static str) -> Result<()> {
-        let Self::Postgres(transaction, leash) = self else { return Ok(()) };
-        let marked = leash.hold(sqlx::query(text).execute(&mut **transaction)).await;
-        marked.map(drop).doing("marking a place in a transaction")
+    /// Runs a `SAVEPOINT` or `ROLLBACK TO SAVEPOINT` statement. Does nothing on SQLite, where the
+    /// write lock rules out conflicts.
+    pub(crate) async fn savepoint(&mut self, sql: &'static str) -> Result<()> {
+        let Self::Postgres(transaction, handle) = self else { return Ok(()) };
+        let result = handle.run(sqlx::query(sql).execute(&mut **transaction)).await;
+        result.map(drop).sql_context("executing a savepoint statement")
     }
 
-    /// On a server, makes what it did so far stand, and goes on as a new one that has its temporary tables. On `SQLite` it
-    /// stays one: nobody else could write meanwhile.
-    pub(crate) async fn commit_and_go_on(&mut self) -> Result<()> {
-        let Self::Postgres(transaction, leash) = self else { return Ok(()) };
-        let committed = leash.hold(sqlx::Executor::execute(&mut **transaction, GO_ON)).await;
-        committed.map(drop).doing("committing a transaction")
+    /// On PostgreSQL, commits and starts a new transaction that keeps the temporary tables. Does
+    /// nothing on SQLite, where no other writer could run meanwhile.
+    pub(crate) async fn commit_and_chain(&mut self) -> Result<()> {
+        let Self::Postgres(transaction, handle) = self else { return Ok(()) };
+        let committed = handle.run(sqlx::Executor::execute(&mut **transaction, COMMIT_AND_CHAIN)).await;
+        committed.map(drop).sql_context("committing a transaction")
     }
 
-    /// Makes it stand.
+    /// Commits the transaction.
     pub(crate) async fn commit(self) -> Result<()> {
-        let doing = "committing a transaction";
+        let context = "committing a transaction";
         match self {
-            Self::Sqlite(transaction) => transaction.commit().await.doing(doing),
-            Self::Apart(mut connection) => {
-                sqlx::query("COMMIT").execute(&mut connection).await.doing(doing)?;
-                connection.close().await.doing(doing)
+            Self::Sqlite(transaction) => transaction.commit().await.sql_context(context),
+            Self::Dedicated(mut connection) => {
+                sqlx::query("COMMIT").execute(&mut connection).await.sql_context(context)?;
+                connection.close().await.sql_context(context)
             }
-            Self::Postgres(transaction, leash) => leash.hold(transaction.commit()).await.doing(doing),
+            Self::Postgres(transaction, handle) => handle.run(transaction.commit()).await.sql_context(context),
         }
     }
 }

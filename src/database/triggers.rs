@@ -3,10 +3,11 @@
 //! Every probe reads at most 1,000 index entries. A change that a probe misses waits for the
 //! scheduled evaluation. All `since` arguments are milliseconds by the database's clock.
 
-use super::{Database, Doing, Result, on};
+use super::{Database, SqlContext, Result, on};
 use crate::model::Millis;
 
-/// Returns the time from which changes may be unknown to `goal`, at most `max_age` milliseconds ago.
+/// Returns the time from which changes may be unknown to `goal`, at most `max_age` milliseconds
+/// ago.
 ///
 /// # Errors
 /// If the query fails.
@@ -15,7 +16,7 @@ pub async fn unseen_since(db: &Database, goal: &str, max_age: Millis) -> Result<
         "/* triggers::unseen_since */ SELECT now, (SELECT evaluated_at FROM goal_states WHERE goal = $1) FROM clock",
     )
     .bind(goal).fetch_one(p).await)
-    .doing("reading the time of a goal's last evaluation")?;
+    .sql_context("reading the time of a goal's last evaluation")?;
     // A change becomes visible at its commit, shortly after its timestamp.
     Ok((evaluated_at.unwrap_or(0) - 1000).max(now - max_age))
 }
@@ -33,7 +34,7 @@ pub async fn replica_stale(db: &Database, since: Millis) -> Result<bool> {
             AND (r.out_of_sync_since > $1 OR f.health_since > $1))",
     )
     .bind(since).fetch_one(p).await)
-    .doing("probing for stale replicas")
+    .sql_context("probing for stale replicas")
 }
 
 /// Whether a replica was flagged for verification.
@@ -46,7 +47,7 @@ pub async fn replica_flagged(db: &Database, since: Millis) -> Result<bool> {
             (SELECT found, since FROM inventory LIMIT 1000) i WHERE i.found = 'changed' AND i.since > $1)",
     )
     .bind(since).fetch_one(p).await)
-    .doing("probing for flagged replicas")
+    .sql_context("probing for flagged replicas")
 }
 
 /// Whether a finding of `goal` was repaired in a repository that is receiving pushes. Such a
@@ -62,7 +63,7 @@ pub async fn repaired_under_load(db: &Database, goal: &str, since: Millis) -> Re
                   WHERE f.repository_id = u.repository_id) > $2)",
     )
     .bind(goal).bind(since).fetch_one(p).await)
-    .doing("probing for repaired findings")
+    .sql_context("probing for repaired findings")
 }
 
 /// Whether `goal` has fewer than 100 findings, one of which was repaired. With a larger backlog,
@@ -76,7 +77,7 @@ pub async fn repaired_in_small_backlog(db: &Database, goal: &str, since: Millis)
            FROM (SELECT repaired_at FROM findings WHERE goal = $1 ORDER BY subject LIMIT 100) f",
     )
     .bind(goal).bind(since).fetch_one(p).await)
-    .doing("probing for repaired findings")
+    .sql_context("probing for repaired findings")
 }
 
 /// Whether one repository received more than 20 pushes, each of which adds a pack.
@@ -90,5 +91,5 @@ pub async fn push_burst(db: &Database, since: Millis) -> Result<bool> {
           GROUP BY u.repository_id HAVING count(*) > 20)",
     )
     .bind(since).fetch_one(p).await)
-    .doing("probing for bursts of pushes")
+    .sql_context("probing for bursts of pushes")
 }

@@ -1,8 +1,8 @@
-//! Values that both engines take: sets of numbers, and rows as JSON.
+//! Bind parameters and column decoders shared by both engines.
 //!
-//! A set goes as an array to PostgreSQL (`= ANY($1)`) and as JSON text to SQLite
-//! (`IN (SELECT value FROM json_each($1))`). Sets of rows go as JSON to both
-//! (`jsonb_to_recordset($1)`, `json_each($1)`).
+//! A list is bound as an array on PostgreSQL (`= ANY($1)`) and as JSON text on SQLite (`IN (SELECT
+//! value FROM json_each($1))`). Sets of rows are bound as JSON on both (`jsonb_to_recordset($1)`,
+//! `json_each($1)`).
 
 use super::{DatabaseError, Result};
 use crate::model::checksum::Checksum;
@@ -14,13 +14,13 @@ use sqlx::{Encode, Postgres, Sqlite, Type};
 use std::fmt::Display;
 use std::str::FromStr;
 
-/// A set of numbers, for one parameter.
+/// A list of integers bound as one parameter.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct Ids(pub(crate) Vec<i64>);
 
-/// A set of words, for one parameter.
+/// A list of strings bound as one parameter.
 #[derive(Debug, Clone, Default)]
-pub(crate) struct Words(pub(crate) Vec<String>);
+pub(crate) struct Strings(pub(crate) Vec<String>);
 
 macro_rules! set {
     ($name:ident, $item:ty) => {
@@ -57,9 +57,9 @@ macro_rules! set {
 }
 
 set!(Ids, i64);
-set!(Words, String);
+set!(Strings, String);
 
-/// Lower-case hexadecimal, for bytes inside JSON.
+/// Encodes bytes as lower-case hexadecimal, for embedding in JSON.
 pub(crate) fn hex(bytes: &[u8]) -> String {
     use std::fmt::Write as _;
     bytes.iter().fold(String::with_capacity(bytes.len() * 2), |mut text, byte| {
@@ -68,24 +68,24 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
     })
 }
 
-/// A word of a state, as it is in a row.
-pub(crate) fn word<T>(text: &str) -> Result<T>
+/// Parses an enum value from a text column.
+pub(crate) fn parse_enum<T>(text: &str) -> Result<T>
 where
     T: FromStr,
     T::Err: Display,
 {
-    text.parse().map_err(|error: T::Err| DatabaseError::Unreadable(error.to_string()))
+    text.parse().map_err(|error: T::Err| DatabaseError::InvalidData(error.to_string()))
 }
 
-/// A checksum from its two columns.
+/// Decodes a checksum from its two columns.
 pub(crate) fn checksum(sum: Option<&[u8]>, key: Option<i64>) -> Result<Option<Checksum>> {
     let (Some(sum), Some(key)) = (sum, key) else { return Ok(None) };
     Checksum::from_bytes(key, sum)
         .map(Some)
-        .ok_or_else(|| DatabaseError::Unreadable("a checksum that is not 32 bytes long".to_owned()))
+        .ok_or_else(|| DatabaseError::InvalidData("a stored checksum is not 32 bytes long".to_owned()))
 }
 
-/// A small number that is kept in a BIGINT.
-pub(crate) fn small(number: i64, what: &'static str) -> Result<u32> {
-    u32::try_from(number).map_err(|_| DatabaseError::Unreadable(format!("{what} of {number}")))
+/// Converts a `BIGINT` value to `u32`. `field` names it in the error.
+pub(crate) fn to_u32(number: i64, field: &'static str) -> Result<u32> {
+    u32::try_from(number).map_err(|_| DatabaseError::InvalidData(format!("{field} is out of range: {number}")))
 }

@@ -1,39 +1,38 @@
-//! What is in flight, and whether one more attempt may join it.
+//! Tracks work in flight and decides whether another attempt fits within the limits.
 //!
-//! Everything is counted from the live attempts, queued ones included, plus what this
-//! round admitted: there is no counter that could drift. Each count is kept in a *pool*:
-//! one for a repair's ordinary work, one for its last copies. A pool has the repair's
-//! limits to itself, so ordinary work can fill its own pool and never that of last
-//! copies. The start rate binds ordinary work alone; last copies are few, back off, and
-//! are bound by what is in flight.
+//! Counts are recomputed from queued and running attempts plus this round's admissions, so they
+//! cannot drift. Each repair has one pool for ordinary work and one for last replicas. Each pool
+//! gets the repair's full limits, so ordinary work cannot starve last replicas. The start rate
+//! applies only to ordinary work: last-replica repairs are rare, back off, and are still subject to
+//! concurrency limits.
 
 use crate::model::attempt::{Attempt, Plan};
-use crate::model::finding::{Deferral, Lane};
+use crate::model::finding::{Deferral, PriorityClass};
 use crate::model::fleet::Fileserver;
 use crate::model::id::{FileserverId, RackId};
 use crate::model::per_id::PerId;
 use crate::repair::Repair;
-use crate::repair::pressure::Pressure;
+use crate::repair::in_flight::InFlightLoad;
 use crate::repair::view::FleetView;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Whose limits an attempt is counted against.
+/// The pool against which an attempt is counted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Share {
+enum PoolKind {
     Ordinary,
-    LastCopies,
+    LastReplica,
 }
 
-impl Share {
-    const fn of(lane: Lane) -> Self {
-        match lane {
-            Lane::Last => Self::LastCopies,
-            Lane::Common | Lane::Fileserver(_) => Self::Ordinary,
+impl PoolKind {
+    const fn of(class: PriorityClass) -> Self {
+        match class {
+            PriorityClass::LastReplica => Self::LastReplica,
+            PriorityClass::Common | PriorityClass::Fileserver(_) => Self::Ordinary,
         }
     }
 }
 
-/// What one pool has in flight.
+/// Attempts in flight in one pool.
 #[derive(Debug, Default)]
 struct Pool {
     in_flight: u32,
@@ -41,21 +40,21 @@ struct Pool {
     in_rack: PerId<RackId, u32>,
 }
 
-/// The counts of one round.
+/// Usage of limits during one dispatch round.
 #[derive(Debug)]
-pub struct Limits<'a> {
+pub struct LimitTracker<'a> {
     fleet: &'a FleetView,
     fleet_in_flight: u32,
-    in_fleet: BTreeMap<Share, u32>,
-    pools: BTreeMap<Share, BTreeMap<String, Pool>>,
+    in_fleet: BTreeMap<PoolKind, u32>,
+    pools: BTreeMap<PoolKind, BTreeMap<String, Pool>>,
     started: BTreeMap<String, u32>,
     busy: PerId<FileserverId, u32>,
     sending: PerId<FileserverId, u32>,
     arriving: PerId<FileserverId, i64>,
 }
 
-impl<'a> Limits<'a> {
-    /// Counts the live attempts. `started`: attempts admitted in the last minute, by repair.
+impl<'a> LimitTracker<'a> {
+    /// Counts the live attempts. `started` has the attempts admitted in the last minute, by repair.
     pub fn new(
         fleet: &'a FleetView,
         fleet_in_flight: u32,
@@ -73,85 +72,87 @@ impl<'a> Limits<'a> {
             arriving: PerId::default(),
         };
         for attempt in running {
-            limits.count(attempt.lane, &attempt.repair, &attempt.plan);
+            limits.count(attempt.priority_class, &attempt.repair, &attempt.plan);
         }
         limits
     }
 
-    /// Why a repair has no attempt to give in a lane, whatever its plan; `None`: it may have.
-    pub fn exhausted(&self, lane: Lane, repair: &Repair) -> Option<Deferral> {
-        let share = Share::of(lane);
+    /// Returns the fleet or repair limit that blocks any attempt in this priority class, regardless
+    /// of its plan.
+    pub fn exhausted(&self, class: PriorityClass, repair: &Repair) -> Option<Deferral> {
+        let kind = PoolKind::of(class);
         let at_limit =
             |limit, per_minute| Deferral::RepairAtLimit { repair: repair.name.clone(), limit, per_minute };
-        if get(&self.in_fleet, &share) >= self.fleet_in_flight {
+        if get(&self.in_fleet, &kind) >= self.fleet_in_flight {
             return Some(Deferral::FleetAtLimit { limit: self.fleet_in_flight });
         }
-        if self.pool(share, &repair.name).is_some_and(|pool| pool.in_flight >= repair.throttle.in_flight) {
+        if self.pool(kind, &repair.name).is_some_and(|pool| pool.in_flight >= repair.throttle.in_flight) {
             return Some(at_limit(repair.throttle.in_flight, false));
         }
         let starts = repair.throttle.starts_per_minute;
-        let too_fast = share == Share::Ordinary && get(&self.started, &repair.name) >= starts;
+        let too_fast = kind == PoolKind::Ordinary && get(&self.started, &repair.name) >= starts;
         too_fast.then(|| at_limit(starts, true))
     }
 
-    /// This round's answers for plans of a repair in a lane.
-    pub fn pressure<'b>(&'b self, lane: Lane, repair: &'b Repair) -> PoolPressure<'a, 'b> {
-        PoolPressure { limits: self, repair, pool: self.pool(Share::of(lane), &repair.name) }
+    /// Returns the planner's view of the load for a repair and priority class.
+    pub fn load<'b>(&'b self, class: PriorityClass, repair: &'b Repair) -> PoolLoad<'a, 'b> {
+        PoolLoad { limits: self, repair, pool: self.pool(PoolKind::of(class), &repair.name) }
     }
 
-    /// Takes the fleet, the repair, both fileservers and their racks for one attempt: all of them, or none.
+    /// Reserves capacity for one attempt in the fleet, the repair, both fileservers and their
+    /// racks.
     ///
     /// # Errors
-    /// With the limit that is in the way; then nothing was taken.
-    pub fn take(&mut self, lane: Lane, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
-        self.allows(lane, repair, plan)?;
-        self.count(lane, &repair.name, plan);
+    /// Returns the limit that was reached. Nothing is reserved in that case.
+    pub fn reserve(&mut self, class: PriorityClass, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
+        self.allows(class, repair, plan)?;
+        self.count(class, &repair.name, plan);
         *self.started.entry(repair.name.clone()).or_insert(0) += 1;
-        // A resync that cannot mend a copy makes it anew beside the old one: it may need all of its bytes.
-        if let Some(here) = plan.destination_id.filter(|_| plan.step.brings_bytes()) {
-            let arriving = self.arriving.slot(here);
+        // A resync may have to rebuild the replica next to the old one, so reserve its full size.
+        if let Some(destination) = plan.destination_id.filter(|_| plan.step.transfers_data()) {
+            let arriving = self.arriving.slot(destination);
             *arriving = arriving.saturating_add(plan.bytes);
         }
         Ok(())
     }
 
-    /// Whether [`Limits::take`] would take.
+    /// Checks whether [`LimitTracker::reserve`] would succeed.
     ///
     /// # Errors
-    /// With the limit that is in the way.
-    pub fn allows(&self, lane: Lane, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
-        let pressure = self.pressure(lane, repair);
-        let barred = ends(plan).into_iter().find_map(|id| pressure.barred(id));
-        self.exhausted(lane, repair).or(barred).map_or(Ok(()), Err)
+    /// Returns the limit that was reached.
+    pub fn allows(&self, class: PriorityClass, repair: &Repair, plan: &Plan) -> Result<(), Deferral> {
+        let load = self.load(class, repair);
+        let deferral = endpoints(plan).into_iter().find_map(|id| load.limit_deferral(id));
+        self.exhausted(class, repair).or(deferral).map_or(Ok(()), Err)
     }
 
-    fn pool(&self, share: Share, repair: &str) -> Option<&Pool> {
-        self.pools.get(&share)?.get(repair)
+    fn pool(&self, kind: PoolKind, repair: &str) -> Option<&Pool> {
+        self.pools.get(&kind)?.get(repair)
     }
 
-    fn count(&mut self, lane: Lane, repair: &str, plan: &Plan) {
-        let share = Share::of(lane);
-        *self.in_fleet.entry(share).or_insert(0) += 1;
-        let pool = self.pools.entry(share).or_default().entry(repair.to_owned()).or_default();
+    fn count(&mut self, class: PriorityClass, repair: &str, plan: &Plan) {
+        let kind = PoolKind::of(class);
+        *self.in_fleet.entry(kind).or_insert(0) += 1;
+        let pool = self.pools.entry(kind).or_default().entry(repair.to_owned()).or_default();
         pool.in_flight += 1;
         if let Some(source) = plan.source_id {
             *self.sending.slot(source) += 1;
         }
         let mut racks = BTreeSet::new();
-        for id in ends(plan) {
+        for id in endpoints(plan) {
             *self.busy.slot(id) += 1;
             *pool.at_fileserver.slot(id) += 1;
-            racks.extend(self.fleet.fileservers.get(&id).map(|one| one.rack_id));
+            racks.extend(self.fleet.fileservers.get(&id).map(|server| server.rack_id));
         }
-        // An attempt within one rack is one attempt of that rack.
+        // An attempt within one rack counts once for that rack.
         for rack in racks {
             *pool.in_rack.slot(rack) += 1;
         }
     }
 }
 
-/// The ends of a plan, each once: a program of an operator's own may have none.
-fn ends(plan: &Plan) -> BTreeSet<FileserverId> {
+/// Returns the distinct fileservers of a plan. An `exec` plan may have none.
+fn endpoints(plan: &Plan) -> BTreeSet<FileserverId> {
     plan.source_id.into_iter().chain(plan.destination_id).collect()
 }
 
@@ -159,29 +160,29 @@ fn get<K: Ord>(counts: &BTreeMap<K, u32>, key: &K) -> u32 {
     counts.get(key).copied().unwrap_or(0)
 }
 
-/// What one pool of a repair may still do.
+/// The load of one repair's pool, as seen by the planner.
 #[derive(Debug)]
-pub struct PoolPressure<'a, 'b> {
-    limits: &'b Limits<'a>,
+pub struct PoolLoad<'a, 'b> {
+    limits: &'b LimitTracker<'a>,
     repair: &'b Repair,
-    /// None: nothing of it is in flight.
+    /// `None` if the pool has nothing in flight.
     pool: Option<&'b Pool>,
 }
 
-impl Pressure for PoolPressure<'_, '_> {
-    fn arriving(&self, id: FileserverId) -> i64 {
+impl InFlightLoad for PoolLoad<'_, '_> {
+    fn incoming_bytes(&self, id: FileserverId) -> i64 {
         self.limits.arriving.get(id)
     }
 
-    fn busy(&self, id: FileserverId) -> u32 {
+    fn active_attempts(&self, id: FileserverId) -> u32 {
         self.limits.busy.get(id)
     }
 
-    fn sending(&self, id: FileserverId) -> u32 {
+    fn source_attempts(&self, id: FileserverId) -> u32 {
         self.limits.sending.get(id)
     }
 
-    fn barred(&self, id: FileserverId) -> Option<Deferral> {
+    fn limit_deferral(&self, id: FileserverId) -> Option<Deferral> {
         let (pool, throttle) = (self.pool?, &self.repair.throttle);
         if pool.at_fileserver.get(id) >= throttle.per_fileserver {
             let fileserver = self.limits.fleet.name(id);
@@ -192,11 +193,11 @@ impl Pressure for PoolPressure<'_, '_> {
             .then(|| Deferral::RackAtLimit { rack: fileserver.rack.clone(), limit: throttle.per_rack })
     }
 
-    fn is_barred(&self, one: &Fileserver) -> bool {
+    fn is_at_limit(&self, server: &Fileserver) -> bool {
         let throttle = &self.repair.throttle;
         self.pool.is_some_and(|pool| {
-            pool.at_fileserver.get(one.id) >= throttle.per_fileserver
-                || pool.in_rack.get(one.rack_id) >= throttle.per_rack
+            pool.at_fileserver.get(server.id) >= throttle.per_fileserver
+                || pool.in_rack.get(server.rack_id) >= throttle.per_rack
         })
     }
 }

@@ -1,50 +1,51 @@
-//! A budget of retries: each request earns a share of one, each retry costs one.
+//! A retry budget: each request earns a fraction of a retry, and each retry costs one.
 //!
-//! A count a request would multiply a fleet's load just when it is at its worst; a share of all requests cannot. A
-//! reserve lets a few retries pass when there was no traffic to earn them.
+//! A fixed retry count per request would multiply the load on a failing fleet, whereas a ratio caps
+//! it. A reserve allows a few retries when there has been no traffic to earn them.
 
 use std::sync::atomic::{AtomicI64, Ordering};
 
-/// What one retry costs.
-const ONE: i64 = 100;
-/// Retries are at most this share of requests, in percent.
-const SHARE: u32 = 20;
-/// As many are allowed in quiet times.
-const RESERVE: u32 = 200;
+/// Cost of one retry, in hundredths.
+const RETRY_COST: i64 = 100;
+/// Default ratio of retries to requests, in percent.
+const DEFAULT_PERCENT: u32 = 20;
+/// Default number of retries available without traffic.
+const DEFAULT_RESERVE: u32 = 200;
 
-/// What is left, shared by all requests of a process.
+/// Retry balance shared by all requests of a process.
 #[derive(Debug)]
-pub struct Budget {
-    left: AtomicI64,
-    share: i64,
-    most: i64,
+pub struct RetryBudget {
+    balance: AtomicI64,
+    credit_per_request: i64,
+    max_balance: i64,
 }
 
-impl Default for Budget {
-    /// What a process that calls agents has.
+impl Default for RetryBudget {
+    /// Returns the budget used for agent calls.
     fn default() -> Self {
-        Self::new(SHARE, RESERVE)
+        Self::new(DEFAULT_PERCENT, DEFAULT_RESERVE)
     }
 }
 
-impl Budget {
-    /// Each request earns `percent` of a retry; at most `reserve` retries are kept, and as many are there at first.
+impl RetryBudget {
+    /// Creates a budget in which each request earns `percent` of a retry. The balance starts at,
+    /// and is capped at, `reserve` retries.
     #[must_use]
     pub fn new(percent: u32, reserve: u32) -> Self {
-        let most = i64::from(reserve) * ONE;
-        Self { left: AtomicI64::new(most), share: i64::from(percent), most }
+        let max_balance = i64::from(reserve) * RETRY_COST;
+        Self { balance: AtomicI64::new(max_balance), credit_per_request: i64::from(percent), max_balance }
     }
 
-    /// A request begins.
-    pub fn earn(&self) {
-        let earned = |left: i64| Some((left + self.share).min(self.most));
-        let _ = self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earned);
+    /// Credits the budget for one request.
+    pub fn deposit(&self) {
+        let earned = |balance: i64| Some((balance + self.credit_per_request).min(self.max_balance));
+        let _ = self.balance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, earned);
     }
 
-    /// Takes a retry, if there is one.
-    pub fn take(&self) -> bool {
-        let taken = |left: i64| (left >= ONE).then_some(left - ONE);
-        self.left.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
+    /// Spends one retry. Returns `false` if the budget is exhausted.
+    pub fn try_withdraw(&self) -> bool {
+        let taken = |balance: i64| (balance >= RETRY_COST).then_some(balance - RETRY_COST);
+        self.balance.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
     }
 }
 
@@ -54,29 +55,29 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_fleet_that_fails_whole_gets_a_fifth_more_load_and_not_three_times_as_much() {
-        let budget = Budget::new(20, 10);
+    fn total_failure_adds_a_fifth_of_load() {
+        let budget = RetryBudget::new(20, 10);
         let mut retries = 0;
         for _ in 0..1_000 {
-            budget.earn();
-            retries += (0..3).filter(|_| budget.take()).count();
+            budget.deposit();
+            retries += (0..3).filter(|_| budget.try_withdraw()).count();
         }
         assert!((200..=210).contains(&retries), "{retries}");
     }
 
     #[test]
-    fn a_few_failures_in_quiet_times_are_all_retried() {
-        let budget = Budget::new(20, 10);
-        assert!((0..10).all(|_| budget.take()) && !budget.take());
+    fn reserve_allows_retries_without_traffic() {
+        let budget = RetryBudget::new(20, 10);
+        assert!((0..10).all(|_| budget.try_withdraw()) && !budget.try_withdraw());
     }
 
     proptest! {
         #[test]
-        fn retries_never_exceed_their_share_and_the_reserve(acts in prop::collection::vec(any::<bool>(), 0..500)) {
-            let budget = Budget::new(20, 5);
+        fn retries_never_exceed_ratio_plus_reserve(operations in prop::collection::vec(any::<bool>(), 0..500)) {
+            let budget = RetryBudget::new(20, 5);
             let (mut earned, mut taken) = (0_i64, 0_i64);
-            for earns in acts {
-                if earns { budget.earn(); earned += 1 } else if budget.take() { taken += 1 }
+            for earns in operations {
+                if earns { budget.deposit(); earned += 1 } else if budget.try_withdraw() { taken += 1 }
                 prop_assert!(taken * 100 <= earned * 20 + 500);
             }
         }

@@ -1,9 +1,9 @@
-//! One HTTP call: sent, bounded in time and size, its answer read or its refusal told.
+//! A single HTTP call to an agent, with time and size limits and error decoding.
 
-use super::{CallError, Watch, lines};
-use crate::model::grant::{End, GRANT_HEADER};
+use super::{CallError, CallControl, operation};
+use crate::model::grant::{Endpoint, GRANT_HEADER};
 use crate::model::wire::read::DEADLINE_HEADER;
-use crate::model::wire::{Refusal, RefusalCode};
+use crate::model::wire::{RpcError, RpcErrorCode};
 use crate::telemetry::traces;
 use anyhow::Context as _;
 use futures::StreamExt as _;
@@ -12,44 +12,44 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::time::Duration;
 
-/// The largest answer of a short call.
-const ANSWER_MOST: usize = 64 * 1024 * 1024;
-/// The largest list of references: what agents take of each other. Two million are some 150 MB.
-const LIST_MOST: usize = 1024 * 1024 * 1024;
-/// How long long work may take to begin to answer.
-const BEGINNING: Duration = Duration::from_mins(1);
-/// How long a connection is kept for the next call: less than the ten seconds after which an agent hangs up on one that
-/// says nothing, so that no call goes out just as that happens.
-const IDLE: Duration = Duration::from_secs(5);
-/// How long a connection may take to come about.
-const CONNECT: Duration = Duration::from_secs(2);
+/// Maximum response size of a short call, in bytes.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum size of a ref list, the same as between agents. Two million refs take about 150 MB.
+const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
+/// Time that a long-running operation gets to start its response.
+const START_TIMEOUT: Duration = Duration::from_mins(1);
+/// Idle timeout of pooled connections. It is below the agent's ten seconds, so that no call races
+/// with the agent closing the connection.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A client for calls to agents: direct, never through a proxy or a redirect.
+/// Builds the HTTP client for agents. It uses no proxy and follows no redirects.
 pub(super) fn client() -> anyhow::Result<reqwest::Client> {
     reqwest::Client::builder()
-        .connect_timeout(CONNECT)
-        .pool_idle_timeout(IDLE)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
         .pool_max_idle_per_host(8)
         .tcp_keepalive(Duration::from_secs(15))
         .tcp_nodelay(true)
         .redirect(reqwest::redirect::Policy::none())
         .no_proxy()
         .build()
-        .context("cannot make an HTTP client")
+        .context("cannot create the HTTP client")
 }
 
-/// A call that was not sent yet.
-pub(super) struct Call<'a> {
-    to: &'a End,
+/// A request that has not been sent yet.
+pub(super) struct AgentCall<'a> {
+    agent: &'a Endpoint,
     request: RequestBuilder,
 }
 
-impl<'a> Call<'a> {
-    pub(super) fn new(http: &reqwest::Client, to: &'a End, grant: &str, method: Method, path: &str) -> Self {
-        let url = format!("{}{path}", to.url.trim_end_matches('/'));
-        let call = Self { to, request: http.request(method, url).header(GRANT_HEADER, grant) };
+impl<'a> AgentCall<'a> {
+    pub(super) fn new(http: &reqwest::Client, agent: &'a Endpoint, grant: &str, method: Method, path: &str) -> Self {
+        let url = format!("{}{path}", agent.url.trim_end_matches('/'));
+        let call = Self { agent, request: http.request(method, url).header(GRANT_HEADER, grant) };
         match traces::here() {
-            Some(place) => call.header(traces::HEADER, &place.to_string()),
+            Some(trace) => call.header(traces::HEADER, &trace.to_string()),
             None => call,
         }
     }
@@ -69,114 +69,116 @@ impl<'a> Call<'a> {
         self
     }
 
-    /// Tells the agent how long its caller waits: what comes too late is not begun there.
-    fn due(self, within: Duration) -> Self {
-        self.header(DEADLINE_HEADER, &within.as_millis().to_string())
+    /// Sends the caller's timeout, so that the agent does not start work that has already expired.
+    fn with_deadline(self, timeout: Duration) -> Self {
+        self.header(DEADLINE_HEADER, &timeout.as_millis().to_string())
     }
 
-    /// Its answer, begun within this time; what follows is the caller's to wait for.
-    pub(super) async fn begun(self, within: Duration) -> Result<Response, CallError> {
-        let to = self.to;
-        timed(to, within, self.due(within).send()).await
+    /// Sends the request and waits up to `timeout` for the response headers. The caller reads the
+    /// body.
+    pub(super) async fn send_streaming(self, timeout: Duration) -> Result<Response, CallError> {
+        let agent = self.agent;
+        with_timeout(agent, timeout, self.with_deadline(timeout).send()).await
     }
 
-    /// Its answer, all of it within this time.
-    pub(super) async fn answer<T: DeserializeOwned>(self, within: Duration) -> Result<T, CallError> {
-        let to = self.to;
-        let text = timed(to, within, self.due(within).text()).await?;
-        serde_json::from_slice(&text).map_err(|error| unreadable(to, &error))
+    /// Sends the request and parses the JSON response within `timeout`.
+    pub(super) async fn send_json<T: DeserializeOwned>(self, timeout: Duration) -> Result<T, CallError> {
+        let agent = self.agent;
+        let bytes = with_timeout(agent, timeout, self.with_deadline(timeout).send_bytes()).await?;
+        serde_json::from_slice(&bytes).map_err(|error| invalid_response(agent, &error))
     }
 
-    /// A list as it is, all of it within this time.
-    pub(super) async fn list(self, within: Duration) -> Result<Vec<u8>, CallError> {
-        let to = self.to;
-        let call = self.due(within);
-        timed(to, within, async move { read(to, call.send().await?, LIST_MOST).await }).await
+    /// Sends the request and reads a raw ref list within `timeout`.
+    pub(super) async fn send_for_ref_list(self, timeout: Duration) -> Result<Vec<u8>, CallError> {
+        let agent = self.agent;
+        let call = self.with_deadline(timeout);
+        with_timeout(agent, timeout, async move { read_body(agent, call.send().await?, MAX_REF_LIST_BYTES).await }).await
     }
 
-    /// That it was done; what it answers does not matter.
-    pub(super) async fn done(self, within: Duration) -> Result<(), CallError> {
-        let to = self.to;
-        timed(to, within, self.due(within).text()).await.map(drop)
+    /// Sends the request and discards a successful response.
+    pub(super) async fn send_discarding(self, timeout: Duration) -> Result<(), CallError> {
+        let agent = self.agent;
+        with_timeout(agent, timeout, self.with_deadline(timeout).send_bytes()).await.map(drop)
     }
 
-    /// The last of the lines of long work, for as long as it is watched.
-    pub(super) async fn watched<T: DeserializeOwned>(self, watch: &Watch) -> Result<T, CallError> {
-        let to = self.to;
+    /// Runs a long-running operation and returns the result from its last line.
+    pub(super) async fn send_operation<T: DeserializeOwned>(self, control: &CallControl) -> Result<T, CallError> {
+        let agent = self.agent;
         let work = async {
-            // It may have to wait there for its turn, and for a predecessor to end.
-            let answer = timed(to, watch.quiet.max(BEGINNING), self.send()).await?;
-            lines::last(to, answer, watch).await
+            // The operation may have to queue on the agent or wait for a predecessor to exit.
+            let response = with_timeout(agent, control.idle_timeout.max(START_TIMEOUT), self.send()).await?;
+            operation::read_result(agent, response, control).await
         };
         tokio::select! {
             biased;
-            () = watch.cancel.cancelled() => Err(CallError::Cancelled),
-            done = work => done,
+            () = control.cancel.cancelled() => Err(CallError::Cancelled),
+            result = work => result,
         }
     }
 
-    /// The whole answer, if it is one of success.
-    pub(super) async fn text(self) -> Result<Vec<u8>, CallError> {
-        let to = self.to;
-        let answer = self.send().await?;
-        read(to, answer, ANSWER_MOST).await
+    /// Sends the request and returns the body of a successful response.
+    pub(super) async fn send_bytes(self) -> Result<Vec<u8>, CallError> {
+        let agent = self.agent;
+        let response = self.send().await?;
+        read_body(agent, response, MAX_RESPONSE_BYTES).await
     }
 
     async fn send(self) -> Result<Response, CallError> {
-        let to = self.to;
-        let answer = self.request.send().await.map_err(|error| unreachable(to, &error))?;
-        if answer.status().is_success() { Ok(answer) } else { Err(refusal(to, answer).await) }
+        let agent = self.agent;
+        let response = self.request.send().await.map_err(|error| unreachable(agent, &error))?;
+        if response.status().is_success() { Ok(response) } else { Err(decode_error(agent, response).await) }
     }
 }
 
-async fn timed<T>(
-    to: &End,
-    within: Duration,
+async fn with_timeout<T>(
+    agent: &Endpoint,
+    timeout: Duration,
     work: impl Future<Output = Result<T, CallError>>,
 ) -> Result<T, CallError> {
-    tokio::time::timeout(within, work)
+    tokio::time::timeout(timeout, work)
         .await
-        .unwrap_or_else(|_| Err(CallError::TimedOut { fileserver: to.name.clone(), after: within }))
+        .unwrap_or_else(|_| Err(CallError::TimedOut { fileserver: agent.name.clone(), after: timeout }))
 }
 
-async fn read(to: &End, answer: Response, most: usize) -> Result<Vec<u8>, CallError> {
-    let mut stream = answer.bytes_stream();
-    let mut text = Vec::new();
+async fn read_body(agent: &Endpoint, response: Response, max_bytes: usize) -> Result<Vec<u8>, CallError> {
+    let mut stream = response.bytes_stream();
+    let mut bytes = Vec::new();
     while let Some(chunk) = stream.next().await {
-        let chunk = chunk.map_err(|error| unreachable(to, &error))?;
-        if text.len() + chunk.len() > most {
-            return Err(unreadable(to, &format!("an answer of more than {most} bytes")));
+        let chunk = chunk.map_err(|error| unreachable(agent, &error))?;
+        if bytes.len() + chunk.len() > max_bytes {
+            return Err(invalid_response(agent, &format!("body exceeds {max_bytes} bytes")));
         }
-        text.extend_from_slice(&chunk);
+        bytes.extend_from_slice(&chunk);
     }
-    Ok(text)
+    Ok(bytes)
 }
 
-/// The agent's own words; where there are none (a proxy answered, or not an agent), the status tells.
-async fn refusal(to: &End, answer: Response) -> CallError {
-    let status = answer.status();
-    match read(to, answer, ANSWER_MOST).await {
+/// Decodes the agent's error. Falls back to the HTTP status if the response came from a proxy or
+/// another server.
+async fn decode_error(agent: &Endpoint, response: Response) -> CallError {
+    let status = response.status();
+    match read_body(agent, response, MAX_RESPONSE_BYTES).await {
         Err(error) => error,
-        Ok(text) => match serde_json::from_slice::<Refusal>(&text) {
-            Ok(refusal) => refusal.into(),
+        Ok(bytes) => match serde_json::from_slice::<RpcError>(&bytes) {
+            Ok(decode_error) => decode_error.into(),
             Err(_) if status.is_server_error() => {
-                Refusal::new(RefusalCode::Failed, format!("{} answered {status}", to.name)).into()
+                RpcError::new(RpcErrorCode::Failed, format!("{} returned {status}", agent.name)).into()
             }
-            Err(_) => unreadable(to, &format!("an answer of {status}")),
+            Err(_) => invalid_response(agent, &format!("unexpected status {status}")),
         },
     }
 }
 
-pub(super) fn unreachable(to: &End, error: &(dyn std::error::Error + 'static)) -> CallError {
-    let mut why = error.to_string();
+pub(super) fn unreachable(agent: &Endpoint, error: &(dyn std::error::Error + 'static)) -> CallError {
+    let mut reason = error.to_string();
     let mut source = error.source();
     while let Some(inner) = source {
-        why = format!("{why}: {inner}");
+        reason = format!("{reason}: {inner}");
         source = inner.source();
     }
-    CallError::Unreachable { fileserver: to.name.clone(), why }
+    CallError::Unreachable { fileserver: agent.name.clone(), reason }
 }
 
-pub(super) fn unreadable(to: &End, why: &dyn std::fmt::Display) -> CallError {
-    CallError::Unreadable { fileserver: to.name.clone(), why: why.to_string() }
+pub(super) fn invalid_response(agent: &Endpoint, reason: &dyn std::fmt::Display) -> CallError {
+    CallError::InvalidResponse { fileserver: agent.name.clone(), reason: reason.to_string() }
 }

@@ -1,13 +1,14 @@
-//! Streaming an import to agents under grants that the API signed; and making an empty copy in one's own name.
+//! Streams imports to agents under grants signed by the API, and creates empty replicas under the
+//! client's own grants.
 
-use super::call::{self, Call};
-use super::{Agents, CallError, MEASURING, Wish};
-use crate::model::checksum::Target;
+use super::call::{self, AgentCall};
+use super::{AgentClient, CallError, DISK_SCAN_TIMEOUT, GrantSpec};
+use crate::model::checksum::RefTarget;
 use crate::model::fleet::ObjectFormat;
-use crate::model::grant::{Action, End};
+use crate::model::grant::{Action, Endpoint};
 use crate::model::id::RepositoryId;
 use crate::model::push::INITIAL_HEAD;
-use crate::model::wire::{Identity, ImportAnswer, ImportRequest, PackAnswer};
+use crate::model::wire::{ReplicaIdentity, ImportResponse, ImportRequest, PackResponse};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -17,132 +18,136 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A pack is indexed at this many bytes a second at the least: so long an agent may be silent after its last byte.
-const INDEXED_PER_SECOND: u64 = 1024 * 1024;
-/// Installing references and walking objects: as long as agents let a git do so.
-const FINISHING: Duration = Duration::from_hours(12);
+/// Minimum assumed indexing rate in bytes per second. Determines how long an agent may take after
+/// the last byte of a pack.
+const MIN_INDEX_BYTES_PER_SECOND: u64 = 1024 * 1024;
+/// Timeout for installing refs and walking objects. Matches the agent's own limit for git.
+const FINISH_TIMEOUT: Duration = Duration::from_hours(12);
 
-/// Streams an import to agents under grants that the API signed.
+/// Streams an import to agents under grants signed by the API.
 #[derive(Debug, Clone)]
 pub struct Importer {
     http: reqwest::Client,
 }
 
 impl Importer {
-    /// A client without a key of its own.
+    /// Creates a client that has no signing key.
     ///
     /// # Errors
-    /// When no HTTP client can be made.
+    /// Fails if the HTTP client cannot be created.
     pub fn new() -> anyhow::Result<Self> {
         Ok(Self { http: call::client()? })
     }
 
-    /// Streams a pack to one agent's staging; an agent that takes nothing for `quiet` is given up.
+    /// Streams a pack to an agent's staging directory. Times out if the agent reads nothing for
+    /// `idle_timeout`.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn pack(
         &self,
-        to: &End,
+        agent: &Endpoint,
         grant: &str,
         id: RepositoryId,
         object_format: ObjectFormat,
         pack: reqwest::Body,
-        quiet: Duration,
-    ) -> Result<PackAnswer, CallError> {
+        idle_timeout: Duration,
+    ) -> Result<PackResponse, CallError> {
         let path = format!("/v1/repositories/{id}/import/pack?object_format={object_format}");
-        let pulse = Arc::new(Mutex::new(Pulse { taken: Some(Instant::now()), bytes: 0, ended: false }));
-        let body = reqwest::Body::wrap_stream(pulsed(pack, Arc::clone(&pulse)));
-        let call = Call::new(&self.http, to, grant, Method::PUT, &path).body(body);
+        let progress = Arc::new(Mutex::new(UploadProgress { last_read: Some(Instant::now()), bytes: 0, ended: false }));
+        let body = reqwest::Body::wrap_stream(track_progress(pack, Arc::clone(&progress)));
+        let call = AgentCall::new(&self.http, agent, grant, Method::PUT, &path).body(body);
         tokio::select! {
-            answer = call.text() => serde_json::from_slice(&answer?).map_err(|error| call::unreadable(to, &error)),
-            after = stalled(&pulse, quiet) => Err(CallError::TimedOut { fileserver: to.name.clone(), after }),
+            response = call.send_bytes() => serde_json::from_slice(&response?).map_err(|error| call::invalid_response(agent, &error)),
+            after = stalled(&progress, idle_timeout) => Err(CallError::TimedOut { fileserver: agent.name.clone(), after }),
         }
     }
 
     /// Finishes an import on one agent.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn finish(
         &self,
-        to: &End,
+        agent: &Endpoint,
         grant: &str,
         id: RepositoryId,
-        ask: &ImportRequest,
-    ) -> Result<ImportAnswer, CallError> {
+        request: &ImportRequest,
+    ) -> Result<ImportResponse, CallError> {
         let path = format!("/v1/repositories/{id}/import");
-        Call::new(&self.http, to, grant, Method::POST, &path).json(ask).answer(FINISHING).await
+        AgentCall::new(&self.http, agent, grant, Method::POST, &path).json(request).send_json(FINISH_TIMEOUT).await
     }
 }
 
-impl Agents {
-    /// Makes an empty copy of a new repository. Where it is there already, that is the answer, so it may be asked again:
-    /// an agent is busy while another first push has the same copy made.
+impl AgentClient {
+    /// Creates an empty replica of a new repository. The call is idempotent and is retried, because
+    /// the agent is busy while a concurrent first push creates the same replica.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn create(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         name: &str,
         object_format: ObjectFormat,
-        wanted: u32,
-    ) -> Result<ImportAnswer, CallError> {
-        let identity = Identity { repository: id, name: name.to_owned(), object_format, wanted, version: 1 };
+        replication_factor: u32,
+    ) -> Result<ImportResponse, CallError> {
+        let identity = ReplicaIdentity { repository: id, name: name.to_owned(), object_format, replication_factor, version: 1 };
         let references = STANDARD.encode(format!("HEAD ref:{INITIAL_HEAD}\n"));
-        let ask = ImportRequest { identity, head: Target::Symbolic(INITIAL_HEAD.to_owned()), references };
+        let request = ImportRequest { identity, head: RefTarget::Symbolic(INITIAL_HEAD.to_owned()), refs: references };
         let path = format!("/v1/repositories/{id}/import");
-        self.again(|| {
-            let grant = self.sign(to, &Wish::about(Action::Import, Some(id)));
-            self.call(to, &grant, Method::POST, &path).json(&ask).answer(MEASURING)
+        self.with_retries(|| {
+            let grant = self.sign(agent, &GrantSpec::new(Action::Import, Some(id)));
+            self.call(agent, &grant, Method::POST, &path).json(&request).send_json(DISK_SCAN_TIMEOUT)
         })
         .await
     }
 }
 
-/// What is known of a stream: when the agent last took something (none: it is we who have nothing to give just now).
-struct Pulse {
-    taken: Option<Instant>,
+/// Progress of an upload. `last_read` is when the agent last consumed data, or `None` while the
+/// upload waits for its own input.
+struct UploadProgress {
+    last_read: Option<Instant>,
     bytes: u64,
     ended: bool,
 }
 
-type Shared = Arc<Mutex<Pulse>>;
+type SharedProgress = Arc<Mutex<UploadProgress>>;
 
-fn with<T>(pulse: &Shared, look: impl FnOnce(&mut Pulse) -> T) -> T {
-    look(&mut pulse.lock().unwrap_or_else(PoisonError::into_inner))
+fn with_progress<T>(progress: &SharedProgress, update: impl FnOnce(&mut UploadProgress) -> T) -> T {
+    update(&mut progress.lock().unwrap_or_else(PoisonError::into_inner))
 }
 
-/// The same bytes; each time that one is asked for, the agent has taken what came before.
-fn pulsed(pack: reqwest::Body, pulse: Shared) -> impl Stream<Item = Result<Bytes, axum::Error>> {
+/// Wraps the pack stream to track progress. A poll for the next chunk means that the agent consumed
+/// the previous one.
+fn track_progress(pack: reqwest::Body, progress: SharedProgress) -> impl Stream<Item = Result<Bytes, axum::Error>> {
     let stream = axum::body::Body::new(pack).into_data_stream();
-    futures::stream::unfold((stream, pulse), |(mut stream, pulse)| async move {
-        with(&pulse, |pulse| pulse.taken = None);
+    futures::stream::unfold((stream, progress), |(mut stream, progress)| async move {
+        with_progress(&progress, |progress| progress.last_read = None);
         let chunk = stream.next().await;
-        with(&pulse, |pulse| {
-            pulse.taken = Some(Instant::now());
+        with_progress(&progress, |progress| {
+            progress.last_read = Some(Instant::now());
             match &chunk {
-                Some(Ok(bytes)) => pulse.bytes += bytes.len() as u64,
-                _ => pulse.ended = true,
+                Some(Ok(bytes)) => progress.bytes += bytes.len() as u64,
+                _ => progress.ended = true,
             }
         });
-        chunk.map(|chunk| (chunk, (stream, pulse)))
+        chunk.map(|chunk| (chunk, (stream, progress)))
     })
 }
 
-/// Ends when the agent has taken nothing for too long; says how long that was.
-async fn stalled(pulse: &Shared, quiet: Duration) -> Duration {
+/// Completes when the agent has read nothing for too long. Returns the timeout that expired.
+async fn stalled(progress: &SharedProgress, idle_timeout: Duration) -> Duration {
     loop {
-        let (taken, allowed) = with(pulse, |pulse| {
-            let indexing = Duration::from_secs(pulse.bytes / INDEXED_PER_SECOND);
-            (pulse.taken, if pulse.ended { quiet + indexing } else { quiet })
+        let (last_read, allowed) = with_progress(progress, |progress| {
+            let indexing = Duration::from_secs(progress.bytes / MIN_INDEX_BYTES_PER_SECOND);
+            (progress.last_read, if progress.ended { idle_timeout + indexing } else { idle_timeout })
         });
-        match taken {
-            None => tokio::time::sleep(quiet).await,
-            Some(taken) if taken.elapsed() >= allowed => return allowed,
-            Some(taken) => tokio::time::sleep_until(taken + allowed).await,
+        match last_read {
+            None => tokio::time::sleep(idle_timeout).await,
+            Some(last_read) if last_read.elapsed() >= allowed => return allowed,
+            Some(last_read) => tokio::time::sleep_until(last_read + allowed).await,
         }
     }
 }

@@ -1,200 +1,203 @@
-//! Calls that take a push, and those that settle one.
+//! Calls for performing a push and for recovering an in-doubt push.
 //!
-//! Each has its deadline as an argument. None is repeated here: a prepare or a bring that was not heard may have been
-//! done, and a finish may be asked again with the same answer.
+//! Each takes its timeout as an argument, and none is retried here. A prepare or catch-up without a
+//! response may still have taken effect. A finish is idempotent, so callers may repeat it.
 
-use super::{Agents, CallError, LONG_GRANT, SHORT_GRANT, Watch, Wish};
+use super::{AgentClient, CallError, LONG_GRANT_TTL, SHORT_GRANT_TTL, CallControl, GrantSpec};
 use crate::body::ByteStream;
 use crate::model::Millis;
-use crate::model::grant::{Action, End, GRANT_HEADER};
+use crate::model::grant::{Action, Endpoint, GRANT_HEADER};
 use crate::model::id::RepositoryId;
 use crate::model::wire::push::{
-    FenceAnswer, FenceRequest, FinishAnswer, FinishRequest, IngestAnswer, IngestRequest, PrepareRequest,
-    Ready, Vote,
+    FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest, PrepareRequest,
+    IngestResult, Vote,
 };
-use crate::model::wire::{CopyAnswer, ResyncRequest};
+use crate::model::wire::{CopyResponse, ResyncRequest};
 use bytes::Bytes;
 use futures::{Stream, StreamExt as _, TryStreamExt as _};
 use reqwest::Method;
 use std::time::Duration;
 
-/// Read access to a push that nobody has decided on yet.
+/// Read access to the objects of an uncommitted push.
 #[derive(Debug, Clone, PartialEq, Eq, serde::Serialize)]
 pub struct PushedObjects {
-    /// A URL for git.
+    /// URL that git can fetch from.
     pub url: String,
-    /// The header that lets one in, whole: for `http.extraHeader`.
+    /// Complete authorization header, for `http.extraHeader`.
     pub header: String,
 }
 
-impl Agents {
-    /// Announces a push: what it asks for.
+impl AgentClient {
+    /// Registers a push and its commands.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn ingest(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
-        ask: &IngestRequest,
-        within: Duration,
-    ) -> Result<IngestAnswer, CallError> {
-        let grant = self.sign(to, &Wish::about(Action::Push, Some(id)));
+        request: &IngestRequest,
+        timeout: Duration,
+    ) -> Result<IngestResponse, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Push, Some(id)));
         let path = format!("/v1/repositories/{id}/pushes");
-        self.call(to, &grant, Method::POST, &path).json(ask).answer(within).await
+        self.call(agent, &grant, Method::POST, &path).json(request).send_json(timeout).await
     }
 
-    /// Streams the pack of an announced push, or nothing, as fast as the agent takes it; answers when its objects are
-    /// checked. A stream that ends with an error ends the ingest.
+    /// Streams the pack of a registered push, which may be empty, at the rate that the agent reads
+    /// it. Returns once the objects are checked. A stream error aborts the ingest.
     ///
     /// # Errors
-    /// As [`CallError`]; refused as `Rejected` with git's words.
+    /// See [`CallError`]. An invalid pack is rejected with git's message.
     pub async fn send_pack<S>(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         ingest: &str,
         pack: S,
-        watch: &Watch,
-    ) -> Result<Ready, CallError>
+        control: &CallControl,
+    ) -> Result<IngestResult, CallError>
     where
         S: Stream<Item = std::io::Result<Bytes>> + Send + 'static,
     {
-        let wish = Wish { holds_for: LONG_GRANT, ..Wish::about(Action::Push, Some(id)) };
+        let spec = GrantSpec { ttl: LONG_GRANT_TTL, ..GrantSpec::new(Action::Push, Some(id)) };
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/pack");
-        let call = self.call(to, &self.sign(to, &wish), Method::PUT, &path);
-        call.body(reqwest::Body::wrap_stream(pack)).watched(watch).await
+        let call = self.call(agent, &self.sign(agent, &spec), Method::PUT, &path);
+        call.body(reqwest::Body::wrap_stream(pack)).send_operation(control).await
     }
 
     /// Streams the self-contained pack that a replica has staged for a push. The stream is empty if
-    /// the push has no objects. `within` limits the wait for the response headers.
+    /// the push has no objects. `timeout` limits the wait for the response headers.
     ///
     /// # Errors
-    /// As [`CallError`]; `NotFound` if the push is unknown, `BadRequest` if it is not staged.
+    /// See [`CallError`]. The code is `NotFound` if the push is unknown and `BadRequest` if it is
+    /// not staged.
     pub async fn staged_pack(
         &self,
-        from: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         ingest: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<ByteStream, CallError> {
-        let grant = self.sign(from, &Wish::about(Action::Push, Some(id)));
+        let grant = self.sign(agent, &GrantSpec::new(Action::Push, Some(id)));
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/pack");
-        let response = self.call(from, &grant, Method::GET, &path).begun(within).await?;
+        let response = self.call(agent, &grant, Method::GET, &path).send_streaming(timeout).await?;
         Ok(response.bytes_stream().map_err(std::io::Error::other).boxed())
     }
 
-    /// Where git can read what a copy has and, beside it, what a push brought; open to whoever shows the header, for
-    /// so long.
+    /// Returns a URL and header with which git can read the replica and the push's staged objects
+    /// for `lifetime`.
     #[must_use]
     pub fn pushed_objects(
         &self,
-        at: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         ingest: &str,
-        lasting: Duration,
+        lifetime: Duration,
     ) -> PushedObjects {
-        let holds_for = Millis::try_from(lasting.as_millis()).unwrap_or(SHORT_GRANT);
-        let grant = self.sign(at, &Wish { holds_for, ..Wish::about(Action::Read, Some(id)) });
+        let ttl = Millis::try_from(lifetime.as_millis()).unwrap_or(SHORT_GRANT_TTL);
+        let grant = self.sign(agent, &GrantSpec { ttl, ..GrantSpec::new(Action::Read, Some(id)) });
         PushedObjects {
-            url: format!("{}/v1/repositories/{id}/pushes/{ingest}/git", at.url.trim_end_matches('/')),
+            url: format!("{}/v1/repositories/{id}/pushes/{ingest}/git", agent.url.trim_end_matches('/')),
             header: format!("{GRANT_HEADER}: {grant}"),
         }
     }
 
-    /// Prepares the commands that stand, under the push's epoch, and brings the copy's vote.
+    /// Prepares the accepted commands under the push's epoch and returns the replica's vote.
     ///
     /// # Errors
-    /// As [`CallError`].
+    /// See [`CallError`].
     pub async fn prepare(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         ingest: &str,
         epoch: i64,
-        ask: &PrepareRequest,
-        within: Duration,
+        request: &PrepareRequest,
+        timeout: Duration,
     ) -> Result<Vote, CallError> {
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/prepare");
-        self.call(to, &self.push_grant(to, id, epoch), Method::POST, &path).json(ask).answer(within).await
+        self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path).json(request).send_json(timeout).await
     }
 
-    /// Tells the verdict. What is answered as committed is on disk.
+    /// Commits or aborts a prepared push. A change reported as committed is durable.
     ///
     /// # Errors
-    /// As [`CallError`]; `Cancelled` when the prepared change has ended otherwise, `NotFound` when it is not known.
+    /// See [`CallError`]. The code is `Cancelled` if the prepared change already ended differently
+    /// and `NotFound` if it is unknown.
     pub async fn finish(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         ingest: &str,
         epoch: i64,
-        ask: &FinishRequest,
-        within: Duration,
-    ) -> Result<FinishAnswer, CallError> {
+        request: &FinishRequest,
+        timeout: Duration,
+    ) -> Result<FinishResponse, CallError> {
         let path = format!("/v1/repositories/{id}/pushes/{ingest}/finish");
-        self.call(to, &self.push_grant(to, id, epoch), Method::POST, &path).json(ask).answer(within).await
+        self.call(agent, &self.push_grant(agent, id, epoch), Method::POST, &path).json(request).send_json(timeout).await
     }
 
-    /// Forgets a push that was not prepared.
+    /// Discards a push that has not been prepared.
     ///
     /// # Errors
-    /// As [`CallError`]; `Busy` when it is prepared.
+    /// See [`CallError`]. The code is `Busy` if the push is prepared.
     pub async fn drop_ingest(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         ingest: &str,
-        within: Duration,
+        timeout: Duration,
     ) -> Result<(), CallError> {
-        let grant = self.sign(to, &Wish::about(Action::Push, Some(id)));
+        let grant = self.sign(agent, &GrantSpec::new(Action::Push, Some(id)));
         let path = format!("/v1/repositories/{id}/pushes/{ingest}");
-        self.call(to, &grant, Method::DELETE, &path).done(within).await
+        self.call(agent, &grant, Method::DELETE, &path).send_discarding(timeout).await
     }
 
-    /// Ends a copy's part in pushes that are over, and tells what it has. `epoch` is the settler's own: from now on
-    /// lower ones settle nothing there any more.
+    /// Fences a replica against earlier pushes and returns its state. `epoch` belongs to the
+    /// recovering process, and the agent rejects lower epochs from then on.
     ///
     /// # Errors
-    /// As [`CallError`]; `OldEpoch` when somebody else settles.
+    /// See [`CallError`]. The agent rejects the epoch if another process has taken over the
+    /// recovery.
     pub async fn fence(
         &self,
-        to: &End,
+        agent: &Endpoint,
         id: RepositoryId,
         epoch: i64,
-        ask: &FenceRequest,
-        within: Duration,
-    ) -> Result<FenceAnswer, CallError> {
-        let wish = Wish { epoch: Some(epoch), ..Wish::about(Action::Settle, Some(id)) };
+        request: &FenceRequest,
+        timeout: Duration,
+    ) -> Result<FenceResponse, CallError> {
+        let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::RecoverPush, Some(id)) };
         let path = format!("/v1/repositories/{id}/fence");
-        self.call(to, &self.sign(to, &wish), Method::POST, &path).json(ask).answer(within).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_json(timeout).await
     }
 
-    /// Brings a fenced copy to what the source has, under the settler's epoch.
+    /// Updates a fenced replica to match `source`, under the recovery epoch.
     ///
     /// # Errors
-    /// As [`CallError`].
-    pub async fn bring(
+    /// See [`CallError`].
+    pub async fn catch_up(
         &self,
-        to: &End,
-        source: &End,
+        agent: &Endpoint,
+        source: &Endpoint,
         id: RepositoryId,
         epoch: i64,
-        ask: &ResyncRequest,
-        watch: &Watch,
-    ) -> Result<CopyAnswer, CallError> {
-        let wish = Wish {
-            action: Action::Settle,
+        request: &ResyncRequest,
+        control: &CallControl,
+    ) -> Result<CopyResponse, CallError> {
+        let spec = GrantSpec {
+            action: Action::RecoverPush,
             repository: Some(id),
             source: Some(source),
             epoch: Some(epoch),
-            holds_for: LONG_GRANT,
+            ttl: LONG_GRANT_TTL,
         };
         let path = format!("/v1/repositories/{id}/bring");
-        self.call(to, &self.sign(to, &wish), Method::POST, &path).json(ask).watched(watch).await
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
     }
 
-    fn push_grant(&self, to: &End, id: RepositoryId, epoch: i64) -> String {
-        self.sign(to, &Wish { epoch: Some(epoch), ..Wish::about(Action::Push, Some(id)) })
+    fn push_grant(&self, agent: &Endpoint, id: RepositoryId, epoch: i64) -> String {
+        self.sign(agent, &GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Push, Some(id)) })
     }
 }

@@ -1,9 +1,10 @@
-//! Constants in the place of columns that have a meaning: what every row would be refused for is refused at once.
+//! Constants in the place of columns that have a meaning: what every row would be refused for is
+//! refused at once.
 
-use super::Engine;
+use super::SqlEngine;
 use super::sqlstate::{DATATYPE, VALUE};
-use super::text::At;
-use super::token::{Kind, Token, tokens};
+use super::diagnostic::Diagnostic;
+use super::token::{TokenKind, Token, tokenize};
 
 /// Columns that are numbers, and columns that are texts.
 const NUMBERS: [&str; 6] =
@@ -17,14 +18,14 @@ const PRIORITY: &str = "a whole number from 0 to 999";
 ///
 /// # Errors
 /// At the first that its column cannot be.
-pub fn check(source: &str, from: usize, engine: Engine) -> Result<(), At> {
-    let all = tokens(source, from, engine)?;
+pub fn check(source: &str, from: usize, engine: SqlEngine) -> Result<(), Diagnostic> {
+    let all = tokenize(source, from, engine)?;
     let mut depth = 0_usize;
     for (index, token) in all.iter().enumerate() {
         match token.text(source) {
-            "(" if token.kind == Kind::Symbol => depth += 1,
-            ")" if token.kind == Kind::Symbol => depth = depth.saturating_sub(1),
-            _ if depth == 0 && matches!(token.kind, Kind::Number | Kind::Text) => {
+            "(" if token.kind == TokenKind::Symbol => depth += 1,
+            ")" if token.kind == TokenKind::Symbol => depth = depth.saturating_sub(1),
+            _ if depth == 0 && matches!(token.kind, TokenKind::Number | TokenKind::Text) => {
                 constant(source, &all, index).map_or(Ok(()), Err)?;
             }
             _ => {}
@@ -33,7 +34,7 @@ pub fn check(source: &str, from: usize, engine: Engine) -> Result<(), At> {
     Ok(())
 }
 
-fn constant(source: &str, all: &[Token], index: usize) -> Option<At> {
+fn constant(source: &str, all: &[Token], index: usize) -> Option<Diagnostic> {
     let literal = all.get(index)?;
     let signed = index.checked_sub(1).and_then(|at| all.get(at)).filter(|one| one.is_symbol(source, "-"));
     let before = index.checked_sub(if signed.is_some() { 2 } else { 1 }).and_then(|at| all.get(at))?;
@@ -42,13 +43,13 @@ fn constant(source: &str, all: &[Token], index: usize) -> Option<At> {
         return None;
     }
     let name = all.get(index + 1).filter(|next| !next.is(source, "as")).or_else(|| all.get(index + 2))?;
-    let name = Some(name).filter(|name| matches!(name.kind, Kind::Word | Kind::Quoted))?.name(source);
+    let name = Some(name).filter(|name| matches!(name.kind, TokenKind::Word | TokenKind::Quoted))?.name(source);
     let start = signed.map_or(literal.start, |sign| sign.start);
     let written = source.get(start..literal.end)?;
     let wrong = |code: &str, right: &str| {
-        At::refused(start, &format!("column \"{name}\" is {written}"), code, &format!("it is {right}"))
+        Diagnostic::with_code(start, &format!("column \"{name}\" is {written}"), code, &format!("it is {right}"))
     };
-    let is_text = literal.kind == Kind::Text;
+    let is_text = literal.kind == TokenKind::Text;
     if name == "priority" && (is_text || !is_priority(written)) {
         return Some(wrong(if is_text { DATATYPE } else { VALUE }, PRIORITY));
     }
@@ -69,7 +70,7 @@ mod tests {
     use super::*;
 
     fn said(query: &str) -> Option<(usize, String)> {
-        check(query, 0, Engine::Sqlite).err().map(|at| (at.offset, at.message))
+        check(query, 0, SqlEngine::Sqlite).err().map(|at| (at.offset, at.message))
     }
 
     #[test]

@@ -1,7 +1,8 @@
-//! A goal's first text and its fixture, made of one condition: a good file for a person to go on with.
+//! A goal's first text and its fixture, made of one condition: a good file for a person to go on
+//! with.
 
-use super::Engine;
-use super::token::{Kind, Token, tokens};
+use super::SqlEngine;
+use super::token::{TokenKind, Token, tokenize};
 use crate::model::goal::SubjectKind;
 use std::fmt::Write as _;
 
@@ -29,7 +30,8 @@ pub struct Draft<'a> {
 pub struct Texts {
     /// `NAME.sql`
     pub goal: String,
-    /// `tests/NAME.toml`: a case that is met, and one that fails until somebody says what an exception looks like.
+    /// `tests/NAME.toml`: a case that is met, and one that fails until somebody says what an
+    /// exception looks like.
     pub fixture: String,
 }
 
@@ -113,7 +115,7 @@ impl<'a> Condition<'a> {
     /// Of a text that cannot be read there is none: the engine says what is wrong with it.
     fn read(source: &'a str) -> Self {
         let mut depth = 0_usize;
-        let mut outer = tokens(source, 0, Engine::Sqlite).unwrap_or_default();
+        let mut outer = tokenize(source, 0, SqlEngine::Sqlite).unwrap_or_default();
         outer.retain(|token| {
             if token.is_symbol(source, ")") {
                 depth = depth.saturating_sub(1);
@@ -143,7 +145,7 @@ impl<'a> Condition<'a> {
             let of_table = of_table.is_some_and(|before| before.is_symbol(self.source, "."));
             let name = token.name(self.source);
             let is_column =
-                token.kind == Kind::Word && !["and", "or", "not", "end", "null"].contains(&name.as_str());
+                token.kind == TokenKind::Word && !["and", "or", "not", "end", "null"].contains(&name.as_str());
             let is_new = !all.contains(&name) && !rows.ids.split([' ', ',']).any(|id| id == name);
             if compared && is_column && is_new && !of_table {
                 all.push(name);

@@ -1,174 +1,176 @@
-//! One goal file: its header and its query.
+//! Parses a goal file, which consists of a header and a query.
 //!
-//! [`Goal::parse`] is total: any text gives a goal or an error that names file, line
-//! and column. It checks what text alone can show; tables and columns are judged by
-//! the real engine ([`session`](super::session)).
+//! [`Goal::parse`] never panics: it returns a goal or an error with file, line and column. It
+//! performs only syntactic checks. Tables and columns are checked by the database engine (see
+//! [`session`](super::session)).
 
-use super::Engine;
-use super::header::{self, Line};
-use super::sql::{self, Query};
+use super::SqlEngine;
+use super::header::{self, HeaderLine};
+use super::sql::{self, GoalQuery};
 use super::sqlstate::{HEADER, LIMIT, PARAMETER, SYNTAX};
-use super::text::{At, FileError, did_you_mean};
-use super::value::{self, Value};
+use super::diagnostic::{Diagnostic, GoalFileError, did_you_mean};
+use super::value::{self, ParamValue};
 use crate::model::Millis;
-use crate::model::goal::{Mode, Severity, SubjectKind};
+use crate::model::goal::{GoalMode, Severity, SubjectKind};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 use std::sync::Arc;
 
-mod brake;
-mod kept;
-mod named;
+mod breaker;
+mod stored;
+mod naming;
 
-pub use brake::Brake;
-use kept::Schedules;
-pub use named::{alike, is_name};
+pub use breaker::BreakerSetting;
+use stored::ScheduleParser;
+pub use naming::{suggest_name, is_valid_name};
 
-/// The longest file that is read: a goal is a page, not a book.
+/// Maximum size of a goal file in bytes.
 pub const MAX_FILE_BYTES: usize = 256 * 1024;
 
-/// The names that `recheck` may use beside the goal's own: the one subject that is asked for.
-pub const SUBJECT_NAMES: [&str; 5] = ["subject", "repository_id", "repository_name", "fileserver_id", "key"];
+/// Extra parameters available in `recheck`. They identify the subject being rechecked.
+pub const SUBJECT_PARAMS: [&str; 5] = ["subject", "repository_id", "repository_name", "fileserver_id", "key"];
 
-/// A goal as its file says, checked as far as text alone can be.
+/// A parsed and syntactically checked goal.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Goal {
-    /// Its name, the file's stem.
+    /// Goal name, equal to the file stem.
     pub name: String,
-    /// The statement in a sentence, as its file has it.
+    /// One-sentence statement of the goal, as written in the file.
     pub summary: String,
-    /// What its rows are about.
+    /// The kind of subject that each row describes.
     pub subject: SubjectKind,
-    /// The remedy; none: findings are only listed.
+    /// Name of the repair. If `None`, findings are only listed.
     pub repair: Option<String>,
-    /// Cron with seconds, UTC; none: the configured default.
+    /// Cron schedule with seconds, in UTC. If `None`, the configured default applies.
     pub schedule: Option<cron::Schedule>,
-    /// Longest evaluation, milliseconds.
+    /// Evaluation timeout in milliseconds.
     pub timeout: Millis,
-    /// Rows kept as findings.
+    /// Maximum number of rows stored as findings.
     pub max_rows: u64,
-    /// Repair, or observe.
-    pub mode: Mode,
-    /// Evaluations in a row before a repair may start.
-    pub in_a_row: u32,
-    /// Whether its findings wait in the lane of last copies.
-    pub last_copies: bool,
-    /// For people and alerts.
+    /// Whether findings are repaired or only observed.
+    pub mode: GoalMode,
+    /// Number of consecutive evaluations that must report a finding before its repair starts.
+    pub min_consecutive: u32,
+    /// Whether findings use the priority class for last replicas.
+    pub last_replicas: bool,
+    /// Severity shown to operators and used in alerts.
     pub severity: Severity,
-    /// Whether its exceptions are always among the suspects.
-    pub suspects: bool,
-    /// How many unexplained findings hold new repairs.
-    pub brake: Brake,
-    /// What was looked at.
+    /// Whether all violations are within the candidate set.
+    pub candidates_only: bool,
+    /// Number of unexplained findings above which new repairs are blocked.
+    pub circuit_breaker: BreakerSetting,
+    /// How to count the subjects that an evaluation covers.
     pub population: Option<Population>,
-    /// What its names are bound to.
-    pub params: BTreeMap<String, Value>,
-    /// Values of parameters as they were set over the file's.
-    pub set: BTreeMap<String, String>,
-    /// Which configured database it is asked of.
+    /// Parameter values by name.
+    pub params: BTreeMap<String, ParamValue>,
+    /// Overridden parameter values, as written in the override.
+    pub overridden_params: BTreeMap<String, String>,
+    /// Name of the configured database that the query runs on.
     pub database: String,
-    /// Where the text was read.
+    /// Path of the goal file.
     pub path: PathBuf,
-    /// The query, as written.
+    /// The query as written.
     pub sql: String,
-    /// The query, as an engine gets it.
-    pub query: Query,
-    /// The query for one subject, where the goal gives one.
-    pub recheck: Option<Query>,
-    /// The whole file, for places in errors.
+    /// The query as sent to the engine.
+    pub query: GoalQuery,
+    /// Custom query for rechecking a single subject.
+    pub recheck: Option<GoalQuery>,
+    /// Full text of the file, used to compute error positions.
     pub text: Arc<str>,
-    /// BLAKE3 of the whole file, in hexadecimal.
+    /// BLAKE3 hash of the file, in hexadecimal.
     pub digest: String,
 }
 
-/// What an evaluation looked at.
+/// The source of the number of subjects that an evaluation covers.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Population {
-    /// The counter of this name: `repositories`, `replicas` or `fileservers`.
+    /// A maintained counter: `repositories`, `replicas` or `fileservers`.
     Counter(&'static str),
-    /// A query that gives one number.
-    Query(Query),
+    /// A query that returns one number.
+    Query(GoalQuery),
 }
 
-/// The database that a goal is asked of where its header names none.
-pub const FLEET: &str = "fleet";
+/// Name of the default database for goals.
+pub const FLEET_DATABASE: &str = "fleet";
 
-/// What a population may name: these are kept counted.
+/// The maintained counters that `population` can name.
 pub const COUNTERS: [&str; 3] = ["repositories", "replicas", "fileservers"];
 
 impl Goal {
-    /// Reads a goal's file for one engine. The path gives the goal's name and the place in errors.
+    /// Parses a goal file for one engine. `path` provides the goal's name and appears in errors.
     ///
     /// # Errors
-    /// Naming file, line and column, the key, and what would be allowed.
-    pub fn parse(path: &Path, text: &str, engine: Engine) -> Result<Self, FileError> {
-        read(path, text, engine, crate::model::cron::read)
-            .map_err(|at| at.or_code(HEADER).in_file(path, text))
+    /// Returns the file, line and column, the offending key and the allowed values.
+    pub fn parse(path: &Path, text: &str, engine: SqlEngine) -> Result<Self, GoalFileError> {
+        read(path, text, engine, crate::model::cron::parse)
+            .map_err(|error| error.or_code(HEADER).in_file(path, text))
     }
 
-    /// Whether it is asked of the fleet's own database.
+    /// Whether the goal runs on the fleet's own database.
     #[must_use]
-    pub fn asks_fleet(&self) -> bool {
-        self.database == FLEET
+    pub fn uses_fleet_database(&self) -> bool {
+        self.database == FLEET_DATABASE
     }
 
-    /// Whether its rows name repositories (`repository_name`): another database need not know their ids.
+    /// Whether rows identify repositories by `repository_name`. An external database may not know
+    /// their IDs.
     #[must_use]
     pub fn is_by_name(&self) -> bool {
         let named = || self.query.words.iter().any(|word| word == "repository_name");
-        !self.asks_fleet() && self.subject == SubjectKind::Repository && named()
+        !self.uses_fleet_database() && self.subject == SubjectKind::Repository && named()
     }
 
-    /// An error at a byte of this goal's file, as people see it.
+    /// Formats an error at a byte offset of the goal's file, with file, line and column.
     #[must_use]
-    pub fn at(&self, offset: usize, message: String) -> String {
-        At::new(offset, message).in_file(&self.path, &self.text).to_string()
+    pub fn format_error(&self, offset: usize, message: String) -> String {
+        Diagnostic::new(offset, message).in_file(&self.path, &self.text).to_string()
     }
 }
 
-/// The database that a text's header names, as far as the header can be read.
+/// Returns the database named in a goal's header, or the default if there is none or the header is
+/// invalid.
 #[must_use]
 pub fn database(text: &str) -> &str {
     let header = header::read(text).ok();
     header
         .and_then(|header| header.lines.iter().find(|line| line.key == "database").map(|line| line.value))
-        .unwrap_or(FLEET)
+        .unwrap_or(FLEET_DATABASE)
 }
 
-/// The goal's name that a file's name stands for, and the engine it is for, where it names one.
+/// Returns the goal name for a file path and, for a variant file, its engine.
 #[must_use]
-pub fn stem(path: &Path) -> Option<(&str, Option<Engine>)> {
+pub fn stem(path: &Path) -> Option<(&str, Option<SqlEngine>)> {
     let stem = path.file_name()?.to_str()?.strip_suffix(".sql")?;
-    let variant = [Engine::Postgres, Engine::Sqlite]
+    let variant = [SqlEngine::Postgres, SqlEngine::Sqlite]
         .into_iter()
         .find_map(|engine| Some((stem.strip_suffix(engine.as_str())?.strip_suffix('.')?, Some(engine))));
     Some(variant.unwrap_or((stem, None)))
 }
 
-/// What is said of a file of more than [`MAX_FILE_BYTES`].
-pub(super) fn too_long() -> At {
-    let what = format!("the file is longer than {MAX_FILE_BYTES} bytes");
-    At::refused(0, &what, LIMIT, "a goal is a page, not a book")
+/// Returns the error for a file larger than [`MAX_FILE_BYTES`].
+pub(super) fn too_long() -> Diagnostic {
+    let message = format!("the file is longer than {MAX_FILE_BYTES} bytes");
+    Diagnostic::with_code(0, &message, LIMIT, "shorten the goal")
 }
 
-fn read(path: &Path, text: &str, engine: Engine, schedules: Schedules) -> Result<Goal, At> {
+fn read(path: &Path, text: &str, engine: SqlEngine, parse_schedule: ScheduleParser) -> Result<Goal, Diagnostic> {
     if text.len() > MAX_FILE_BYTES {
         return Err(too_long());
     }
     if text.trim().is_empty() {
-        let hint = "delete it, and `trued goal new` writes a new one";
-        return Err(At::refused(0, "the file is empty", SYNTAX, hint));
+        let hint = "delete it and create a new one with `trued goal new`";
+        return Err(Diagnostic::with_code(0, "the file is empty", SYNTAX, hint));
     }
-    let cut_off = |at| cut_off(text, at);
-    let header = header::read(text).map_err(cut_off)?;
-    let keys = Keys { lines: &header.lines, schedules };
-    let name = keys.name(path).map_err(cut_off)?;
-    let params = keys.params().map_err(cut_off)?;
-    let known = names(&params, &[]);
-    let query = sql::admit(text, header.end, engine, &known)?;
+    let prefer_truncation_error = |error| prefer_truncation_error(text, error);
+    let header = header::read(text).map_err(prefer_truncation_error)?;
+    let keys = HeaderValues { lines: &header.lines, parse_schedule };
+    let name = keys.name(path).map_err(prefer_truncation_error)?;
+    let params = keys.params().map_err(prefer_truncation_error)?;
+    let known = bindable_names(&params, &[]);
+    let query = sql::parse_query(text, header.end, engine, &known)?;
     super::constant::check(text, header.end, engine)?;
-    whole(text)?;
+    check_complete(text)?;
     let repair = keys.find("repair").filter(|line| line.value != "none").map(|line| line.value.to_owned());
     let subject = keys.required_word("subject", SubjectKind::ALL, SubjectKind::as_str)?;
     Ok(Goal {
@@ -177,20 +179,20 @@ fn read(path: &Path, text: &str, engine: Engine, schedules: Schedules) -> Result
         subject,
         schedule: keys.schedule()?,
         timeout: keys.timeout()?.unwrap_or(30_000),
-        max_rows: keys.positive("max-rows", "a whole number", integer)?.map_or(500_000, i64::unsigned_abs),
-        mode: keys.word("mode", Mode::ALL, Mode::as_str)?.unwrap_or(Mode::Repair),
-        in_a_row: keys.in_a_row()?,
-        last_copies: keys.one_of("lane", &["common", "last-copies"])? == Some("last-copies"),
+        max_rows: keys.positive("max-rows", "an integer", integer)?.map_or(500_000, i64::unsigned_abs),
+        mode: keys.word("mode", GoalMode::ALL, GoalMode::as_str)?.unwrap_or(GoalMode::Repair),
+        min_consecutive: keys.min_consecutive()?,
+        last_replicas: keys.one_of("lane", &["common", "last-copies"])? == Some("last-copies"),
         severity: keys.word("severity", Severity::ALL, Severity::as_str)?.unwrap_or(Severity::Normal),
-        suspects: keys.one_of("scope", &["all", "suspects"])? == Some("suspects"),
-        brake: keys.brake(repair.is_some())?,
+        candidates_only: keys.one_of("scope", &["all", "suspects"])? == Some("suspects"),
+        circuit_breaker: keys.circuit_breaker(repair.is_some())?,
         population: keys.population(text, engine, &known)?,
-        database: keys.find("database").map_or(FLEET, |line| line.value).to_owned(),
-        recheck: keys.recheck(text, engine, &names(&params, &SUBJECT_NAMES))?,
+        database: keys.find("database").map_or(FLEET_DATABASE, |line| line.value).to_owned(),
+        recheck: keys.recheck(text, engine, &bindable_names(&params, &SUBJECT_PARAMS))?,
         sql: body(text, header.end).to_owned(),
         repair,
         params,
-        set: BTreeMap::new(),
+        overridden_params: BTreeMap::new(),
         query,
         path: path.to_owned(),
         text: Arc::from(text),
@@ -198,7 +200,7 @@ fn read(path: &Path, text: &str, engine: Engine, schedules: Schedules) -> Result
     })
 }
 
-/// What follows the header. The lone `--` between them ends the header and says nothing to a reader.
+/// Returns the text after the header, without the empty `--` line that ends the header.
 fn body(text: &str, end: usize) -> &str {
     let rest = text.get(end..).unwrap_or_default().trim();
     let after = rest
@@ -210,24 +212,25 @@ fn body(text: &str, end: usize) -> &str {
     }
 }
 
-/// A file that ends in the middle of a line was probably not saved whole, and half a query may well be one:
-/// without its WHERE it would return everything.
-fn whole(text: &str) -> Result<(), At> {
+/// Rejects a file that ends mid-line, which was probably saved incompletely. A truncated query can
+/// still be valid, and without its `WHERE` clause it would return everything.
+fn check_complete(text: &str) -> Result<(), Diagnostic> {
     if text.ends_with('\n') || text.ends_with(';') {
         return Ok(());
     }
-    let what = "the file ends in the middle of a line: it may be half-written";
-    Err(At::refused(text.len(), what, SYNTAX, "end it with a line end or a semicolon"))
+    let message = "the file ends in the middle of a line and may be truncated";
+    Err(Diagnostic::with_code(text.len(), message, SYNTAX, "end it with a newline or a semicolon"))
 }
 
-/// What is wrong with a header's line that has no end is that it was probably not saved whole.
-fn cut_off(text: &str, at: At) -> At {
+/// Replaces an error on an unterminated last header line with the more likely cause, a truncated
+/// file.
+fn prefer_truncation_error(text: &str, error: Diagnostic) -> Diagnostic {
     let last = text.rsplit('\n').next().unwrap_or_default();
-    let is_cut = last.starts_with('-') && at.offset >= text.len() - last.len();
-    whole(text).err().filter(|_| is_cut).unwrap_or(at)
+    let is_cut = last.starts_with('-') && error.offset >= text.len() - last.len();
+    check_complete(text).err().filter(|_| is_cut).unwrap_or(error)
 }
 
-fn names(params: &BTreeMap<String, Value>, more: &[&str]) -> Vec<String> {
+fn bindable_names(params: &BTreeMap<String, ParamValue>, more: &[&str]) -> Vec<String> {
     let now = std::iter::once("now");
     now.chain(params.keys().map(String::as_str)).chain(more.iter().copied()).map(str::to_owned).collect()
 }
@@ -236,56 +239,56 @@ fn integer(text: &str) -> Option<i64> {
     text.replace([',', '_'], "").parse().ok()
 }
 
-/// The header's lines, asked key by key.
-struct Keys<'a> {
-    lines: &'a [Line<'a>],
-    schedules: Schedules,
+/// Looks up and parses header values by key.
+struct HeaderValues<'a> {
+    lines: &'a [HeaderLine<'a>],
+    parse_schedule: ScheduleParser,
 }
 
-impl<'a> Keys<'a> {
-    fn find(&self, key: &str) -> Option<&'a Line<'a>> {
+impl<'a> HeaderValues<'a> {
+    fn find(&self, key: &str) -> Option<&'a HeaderLine<'a>> {
         self.lines.iter().find(|line| line.key == key)
     }
 
-    fn required(&self, key: &str) -> Result<&'a Line<'a>, At> {
+    fn required(&self, key: &str) -> Result<&'a HeaderLine<'a>, Diagnostic> {
         let value = match key {
             "goal" => "the name of its file",
-            "summary" => "a sentence that holds when all is well",
+            "summary" => "a sentence that is true when the goal is met",
             _ => "repository, replica, fileserver or key",
         };
         let line = self.find(key).ok_or_else(|| {
-            // Of the whole header, so at its beginning.
-            let at = self.lines.first().map_or(0, |line| line.key_at);
-            At::new(at, format!("the header has no {key}: add a line `-- {key}: …`, with {value}"))
+            // The error applies to the whole header, so report it at the start.
+            let error = self.lines.first().map_or(0, |line| line.key_offset);
+            Diagnostic::new(error, format!("the header has no {key}: add a line `-- {key}: …`, with {value}"))
         })?;
         if line.value.is_empty() {
-            return Err(At::new(line.value_at, format!("key {key} has no value: write {value}")));
+            return Err(Diagnostic::new(line.value_offset, format!("key {key} has no value: write {value}")));
         }
         Ok(line)
     }
 
-    fn name(&self, path: &Path) -> Result<String, At> {
+    fn name(&self, path: &Path) -> Result<String, Diagnostic> {
         if self.find("goal").is_none() {
-            let at = self.lines.first().map_or(0, |line| line.key_at);
-            return Err(At::new(at, named::lacking(path, |key| self.find(key).is_some())));
+            let error = self.lines.first().map_or(0, |line| line.key_offset);
+            return Err(Diagnostic::new(error, naming::missing_keys_error(path, |key| self.find(key).is_some())));
         }
         let line = self.required("goal")?;
-        match named::refused(line.value, path) {
-            Some(message) => Err(At::new(line.value_at, message)),
+        match naming::name_error(line.value, path) {
+            Some(message) => Err(Diagnostic::new(line.value_offset, message)),
             None => Ok(line.value.to_owned()),
         }
     }
 
-    fn one_of(&self, key: &str, allowed: &[&'static str]) -> Result<Option<&'static str>, At> {
+    fn one_of(&self, key: &str, allowed: &[&'static str]) -> Result<Option<&'static str>, Diagnostic> {
         let Some(line) = self.find(key) else { return Ok(None) };
         if let Some(word) = allowed.iter().find(|word| **word == line.value) {
             return Ok(Some(word));
         }
-        // Of so few words one is always the nearest: only a slip of a letter says which was meant.
+        // With few choices one is always nearest, so suggest it only for a one-letter typo.
         let given = line.value.to_lowercase();
-        let may_be = |word: &&str| allowed.len() > 3 || strsim::osa_distance(&given, word) <= 1;
-        let near = did_you_mean(line.value, allowed.iter().copied().filter(may_be));
-        Err(bad(line, &format!("one of {}", allowed.join(", ")), &near))
+        let is_close = |word: &&str| allowed.len() > 3 || strsim::osa_distance(&given, word) <= 1;
+        let near = did_you_mean(line.value, allowed.iter().copied().filter(is_close));
+        Err(invalid_value(line, &format!("one of {}", allowed.join(", ")), &near))
     }
 
     fn word<T: FromStr + Copy>(
@@ -293,8 +296,8 @@ impl<'a> Keys<'a> {
         key: &str,
         all: &[T],
         as_str: fn(T) -> &'static str,
-    ) -> Result<Option<T>, At> {
-        let words: Vec<_> = all.iter().map(|one| as_str(*one)).collect();
+    ) -> Result<Option<T>, Diagnostic> {
+        let words: Vec<_> = all.iter().map(|variant| as_str(*variant)).collect();
         Ok(self.one_of(key, &words)?.and_then(|word| word.parse().ok()))
     }
 
@@ -303,107 +306,108 @@ impl<'a> Keys<'a> {
         key: &str,
         all: &[T],
         as_str: fn(T) -> &'static str,
-    ) -> Result<T, At> {
+    ) -> Result<T, Diagnostic> {
         let line = self.required(key)?;
-        self.word(key, all, as_str)?.ok_or_else(|| bad(line, "a known word", ""))
+        self.word(key, all, as_str)?.ok_or_else(|| invalid_value(line, "a valid value", ""))
     }
 
-    fn positive(&self, key: &str, form: &str, read: fn(&str) -> Option<i64>) -> Result<Option<i64>, At> {
+    fn positive(&self, key: &str, expected: &str, read: fn(&str) -> Option<i64>) -> Result<Option<i64>, Diagnostic> {
         let Some(line) = self.find(key) else { return Ok(None) };
         let number = read(line.value).filter(|number| *number > 0);
-        number.map(Some).ok_or_else(|| bad(line, &format!("{form}, above 0"), ""))
+        number.map(Some).ok_or_else(|| invalid_value(line, &format!("{expected}, above 0"), ""))
     }
 
-    fn timeout(&self) -> Result<Option<i64>, At> {
+    fn timeout(&self) -> Result<Option<i64>, Diagnostic> {
         let hint = self.find("timeout").map_or_else(String::new, |line| value::duration_hint(line.value));
-        let read = self.positive("timeout", value::DURATION_FORM, value::duration);
-        read.map_err(|at| At::new(at.offset, at.message + &hint))
+        let read = self.positive("timeout", value::DURATION_SYNTAX, value::duration);
+        read.map_err(|error| Diagnostic::new(error.offset, error.message + &hint))
     }
 
-    fn in_a_row(&self) -> Result<u32, At> {
-        let number = self.positive("for", "a whole number of evaluations", integer)?.unwrap_or(1);
+    fn min_consecutive(&self) -> Result<u32, Diagnostic> {
+        let number = self.positive("for", "an integer number of evaluations", integer)?.unwrap_or(1);
         let line = self.find("for");
         u32::try_from(number)
-            .map_err(|_| line.map_or(At::new(0, ""), |line| bad(line, "a smaller number", "")))
+            .map_err(|_| line.map_or(Diagnostic::new(0, ""), |line| invalid_value(line, "within the supported range", "")))
     }
 
-    fn schedule(&self) -> Result<Option<cron::Schedule>, At> {
+    fn schedule(&self) -> Result<Option<cron::Schedule>, Diagnostic> {
         let Some(line) = self.find("schedule") else { return Ok(None) };
-        let form = "cron with seconds, UTC, such as `0 */2 * * * *`";
-        let schedule = (self.schedules)(line.value);
-        schedule.map(Some).map_err(|why| bad(line, form, &format!("; {why}")))
+        let expected = "cron with seconds, UTC, such as `0 */2 * * * *`";
+        let schedule = (self.parse_schedule)(line.value);
+        schedule.map(Some).map_err(|reason| invalid_value(line, expected, &format!("; {reason}")))
     }
 
-    fn params(&self) -> Result<BTreeMap<String, Value>, At> {
+    fn params(&self) -> Result<BTreeMap<String, ParamValue>, Diagnostic> {
         let mut params = BTreeMap::new();
         for line in self.lines.iter().filter(|line| line.key == "param") {
-            let form = "name = value, the name in lower case, digits and _";
+            let expected = "name = value, the name in lower case, digits and _";
             let (name, text) =
-                line.value.split_once('=').ok_or_else(|| bad(line, form, &named::param(line.value)))?;
+                line.value.split_once('=').ok_or_else(|| invalid_value(line, expected, &naming::param_hint(line.value)))?;
             let (name, text) = (name.trim(), text.trim());
-            if !header::is_param(name) {
-                return Err(bad(line, form, &named::param(line.value)));
+            if !header::is_valid_param_name(name) {
+                return Err(invalid_value(line, expected, &naming::param_hint(line.value)));
             }
-            let taken = name == "now" || SUBJECT_NAMES.contains(&name) || params.contains_key(name);
-            if taken {
+            let is_reserved = name == "now" || SUBJECT_PARAMS.contains(&name) || params.contains_key(name);
+            if is_reserved {
                 let message =
-                    format!("param {name}: this name is taken: give it another, or remove the line");
-                return Err(At::new(line.value_at, message));
+                    format!("param {name}: this name is already in use: rename it or remove the line");
+                return Err(Diagnostic::new(line.value_offset, message));
             }
-            let value = Value::parse(text).map_err(|why| {
-                let why = named::behind(text).map_or(why, str::to_owned);
-                At::new(line.value_at, format!("param {name}: {why}"))
+            let value = ParamValue::parse(text).map_err(|reason| {
+                let reason = naming::trailing_text_hint(text).map_or(reason, str::to_owned);
+                Diagnostic::new(line.value_offset, format!("param {name}: {reason}"))
             })?;
             params.insert(name.to_owned(), value);
         }
         Ok(params)
     }
 
-    /// `100`, `20%`, both, or `none`.
-    fn brake(&self, repairs: bool) -> Result<Brake, At> {
+    /// Parses the circuit breaker threshold: `100`, `20%`, both, or `none`.
+    fn circuit_breaker(&self, has_repair: bool) -> Result<BreakerSetting, Diagnostic> {
         let Some(line) = self.find("brake") else {
-            return Ok(if repairs { Brake::DEFAULT } else { Brake::Never });
+            return Ok(if has_repair { BreakerSetting::DEFAULT } else { BreakerSetting::Never });
         };
-        Brake::parse(line.value).ok_or_else(|| bad(line, brake::FORM, ""))
+        BreakerSetting::parse(line.value).ok_or_else(|| invalid_value(line, breaker::SYNTAX, ""))
     }
 
-    fn population(&self, text: &str, engine: Engine, known: &[String]) -> Result<Option<Population>, At> {
+    fn population(&self, text: &str, engine: SqlEngine, known: &[String]) -> Result<Option<Population>, Diagnostic> {
         let Some(line) = self.find("population") else { return Ok(None) };
         if let Some(counter) = COUNTERS.iter().find(|counter| **counter == line.value) {
             return Ok(Some(Population::Counter(counter)));
         }
         if !line.value.contains(char::is_whitespace) {
             let near = did_you_mean(line.value, COUNTERS);
-            return Err(bad(line, &format!("one of {}, or a query on one line", COUNTERS.join(", ")), &near));
+            return Err(invalid_value(line, &format!("one of {}, or a query on one line", COUNTERS.join(", ")), &near));
         }
         Ok(self.query(text, "population", engine, known)?.map(Population::Query))
     }
 
-    /// One that asks for no subject would say the same of all.
-    fn recheck(&self, text: &str, engine: Engine, known: &[String]) -> Result<Option<Query>, At> {
+    /// Parses the recheck query. It must use a subject parameter, or it would give the same result
+    /// for every subject.
+    fn recheck(&self, text: &str, engine: SqlEngine, known: &[String]) -> Result<Option<GoalQuery>, Diagnostic> {
         let query = self.query(text, "recheck", engine, known)?;
-        let asks = |query: &Query| query.names.iter().any(|name| SUBJECT_NAMES.contains(&name.as_str()));
+        let uses_subject = |query: &GoalQuery| query.names.iter().any(|name| SUBJECT_PARAMS.contains(&name.as_str()));
         match (query, self.find("recheck")) {
-            (Some(query), Some(line)) if !asks(&query) => {
-                let names = SUBJECT_NAMES.map(|name| format!(":{name}")).join(", ");
-                let what = "recheck: it names no subject, and would say the same of all";
-                Err(At::refused(line.value_at, what, PARAMETER, &format!("compare with one of {names}")))
+            (Some(query), Some(line)) if !uses_subject(&query) => {
+                let names = SUBJECT_PARAMS.map(|name| format!(":{name}")).join(", ");
+                let message = "recheck: the query does not use a subject parameter";
+                Err(Diagnostic::with_code(line.value_offset, message, PARAMETER, &format!("compare with one of {names}")))
             }
             (query, _) => Ok(query),
         }
     }
 
-    /// A query that stands in the header, on one line.
-    fn query(&self, text: &str, key: &str, engine: Engine, known: &[String]) -> Result<Option<Query>, At> {
+    /// Parses a single-line query in the header.
+    fn query(&self, text: &str, key: &str, engine: SqlEngine, known: &[String]) -> Result<Option<GoalQuery>, Diagnostic> {
         let Some(line) = self.find(key) else { return Ok(None) };
-        let until = text.get(..line.value_at + line.value.len()).unwrap_or(text);
-        let query = sql::admit(until, line.value_at, engine, known);
-        query.map(Some).map_err(|at| at.of_key(key))
+        let until = text.get(..line.value_offset + line.value.len()).unwrap_or(text);
+        let query = sql::parse_query(until, line.value_offset, engine, known);
+        query.map(Some).map_err(|error| error.for_key(key))
     }
 }
 
-fn bad(line: &Line<'_>, allowed: &str, more: &str) -> At {
-    At::new(line.value_at, format!("key {}: \"{}\" is not {allowed}{more}", line.key, line.value))
+fn invalid_value(line: &HeaderLine<'_>, allowed: &str, more: &str) -> Diagnostic {
+    Diagnostic::new(line.value_offset, format!("key {}: \"{}\" is not {allowed}{more}", line.key, line.value))
 }
 
 #[cfg(test)]

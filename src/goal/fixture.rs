@@ -1,15 +1,15 @@
-//! Fixtures: small fleets, and the subjects that a goal must return of each.
+//! Goal fixtures: small fleets and the subjects that a goal must return for each.
 //!
-//! `goals/tests/<name>.toml` holds named cases. A case says only what matters to it;
-//! [`Case`] names the defaults. Running one writes its fleet into a scratch database
-//! that has the tables, evaluates the goal at the case's moment, and then asks the
-//! recheck for every subject of the fleet, so that both ways of asking agree.
+//! `goals/tests/<name>.toml` contains named cases. A case specifies only what matters to it, and
+//! [`FixtureCase`] documents the defaults. Running a case writes its fleet to a scratch database
+//! and evaluates the goal at a fixed time. It then rechecks every subject to confirm that
+//! evaluation and recheck agree.
 
 use super::Goal;
-use super::session::{Problem, Source};
+use super::session::{GoalError, GoalEvaluator};
 use super::value;
 use crate::model::Millis;
-use crate::model::finding::{Exception, FindingState, Subject};
+use crate::model::finding::{Violation, FindingState, Subject};
 use crate::model::fleet::{Health, Intent, ReplicaState};
 use crate::model::goal::{GoalState, SubjectKind};
 use serde::{Deserialize, Serialize};
@@ -17,204 +17,205 @@ use std::collections::BTreeMap;
 use std::path::Path;
 use tokio::sync::mpsc;
 
-mod away;
+mod rows;
 mod compare;
 mod expected;
-mod given;
+mod names;
 mod meant;
-mod read;
+mod parse;
 mod reversed;
 mod scratch;
 mod unclosed;
 mod values;
 
-pub use away::{AdoptionRow, LostHistoryRow, PushRow, QuarantineRow, RemovingRow};
+pub use rows::{AdoptionRow, ReplicaAheadRow, PushRow, QuarantineRow, RemovingRow};
 pub use expected::{Expected, ExpectedRow};
 pub use reversed::reversed;
-pub use scratch::Scratch;
+pub use scratch::FixtureDatabase;
 
-/// The moment of every case: 2026-03-01 12:00 UTC. Times in cases are lengths of time before it.
-pub const MOMENT: Millis = 1_772_366_400_000;
+/// The evaluation time of every case: 2026-03-01 12:00 UTC. Times in cases are durations before it.
+pub const FIXTURE_TIME: Millis = 1_772_366_400_000;
 
-/// The cases of one goal.
+/// The test cases of one goal.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct Fixture {
-    /// In the file's order.
-    pub case: Vec<Case>,
+    /// Cases in file order.
+    pub case: Vec<FixtureCase>,
 }
 
-/// A small fleet, and what is expected of it.
+/// A small fleet and the expected result.
 #[derive(Debug, Clone, Default, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Case {
-    /// A sentence.
+pub struct FixtureCase {
+    /// Description of the case.
     pub name: String,
-    /// None given: a, b, c and d, one in each of four racks.
+    /// Fileservers. Defaults to `a`, `b`, `c` and `d`, each in its own rack.
     #[serde(default)]
     pub fileservers: Vec<FileserverRow>,
-    /// The repositories.
+    /// Repositories.
     #[serde(default)]
     pub repositories: Vec<RepositoryRow>,
-    /// Replicas that are not as [`RepositoryRow::on`] makes them.
+    /// Replicas that differ from those created by [`RepositoryRow::on`].
     #[serde(default)]
     pub replicas: Vec<ReplicaRow>,
-    /// Differences between disks and tables.
+    /// Differences between disks and the database.
     #[serde(default)]
-    pub inventory: Vec<InventoryRow>,
-    /// What is remembered of goals; those that findings name are added.
+    pub inventory_drift: Vec<InventoryRow>,
+    /// Goal states. Goals named by findings are added automatically.
     #[serde(default)]
     pub goal_states: Vec<GoalStateRow>,
     /// Open findings.
     #[serde(default)]
     pub findings: Vec<FindingRow>,
-    /// Attempts that ended.
+    /// Finished attempts.
     #[serde(default)]
     pub attempts: Vec<AttemptRow>,
-    /// Copies that were set aside.
+    /// Quarantined replicas.
     #[serde(default)]
     pub quarantine: Vec<QuarantineRow>,
-    /// Names of repositories that are gone, removed a month ago; their numbers follow those of the others.
+    /// Names of purged repositories, removed a month ago. Their IDs follow those of the other
+    /// repositories.
     #[serde(default)]
     pub tombstones: Vec<String>,
-    /// Removals that a worker is at: repositories by name, with the goal.
+    /// Removals in progress, by repository name and goal.
     #[serde(default)]
     pub removing: Vec<RemovingRow>,
-    /// Pushes that are open.
+    /// Open pushes.
     #[serde(default)]
     pub pushes: Vec<PushRow>,
-    /// Copies that a person wishes to be adopted.
+    /// Replicas that an operator has asked to adopt.
     #[serde(default)]
     pub adoptions: Vec<AdoptionRow>,
-    /// Copies that know more than the database.
+    /// Replicas that are ahead of the database.
     #[serde(default)]
-    pub lost_histories: Vec<LostHistoryRow>,
-    /// Exactly these subjects are returned.
+    pub replicas_ahead: Vec<ReplicaAheadRow>,
+    /// The exact set of subjects that the goal must return.
     pub expect: Vec<Expected>,
 }
 
-/// A fileserver: serving, online and counting where nothing else is said.
+/// A fileserver. By default it is serving, online and countable.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FileserverRow {
-    /// Its name.
+    /// Fileserver name.
     pub name: String,
-    /// Its rack's name; none: a rack of its own.
+    /// Rack name. Defaults to a rack of its own.
     pub rack: Option<String>,
-    /// What people want of it.
+    /// Operator intent.
     pub intent: Option<Intent>,
-    /// What was seen of it.
+    /// Observed health.
     pub health: Option<Health>,
-    /// Whether its replicas count.
-    pub counts: Option<bool>,
-    /// Whether its root is another one than the one that held its replicas: then they do not count.
+    /// Whether its replicas count towards the replication factor.
+    pub counts_for_replication: Option<bool>,
+    /// Whether its storage root was replaced, in which case its replicas do not count.
     #[serde(default)]
     pub empty: bool,
-    /// Bytes that new copies may take; none: a terabyte.
+    /// Bytes available for new replicas. Default 1 TiB.
     pub free: Option<i64>,
-    /// Bytes that its agent may use; none: two terabytes.
+    /// Usable capacity in bytes. Default 2 TiB.
     pub capacity: Option<i64>,
-    /// Bytes of them used; none: 0.
+    /// Bytes used. Default 0.
     pub used: Option<i64>,
-    /// Its share of new copies, in hundredths; none: 100.
+    /// Placement weight in percent. Default 100.
     pub weight: Option<i64>,
-    /// For how long its health has been what it is; none: since now.
+    /// Time since its health last changed. Default zero.
     pub since: Option<String>,
-    /// Its agent's version, or `never`; none: this program's.
+    /// Agent version, or `never`. Defaults to this binary's version.
     pub agent: Option<String>,
-    /// Its git's version, or `never`; none: 2.45.0.
+    /// Git version, or `never`. Default 2.45.0.
     pub git: Option<String>,
 }
 
-/// A repository: three copies wanted, a month old, where nothing else is said.
+/// A repository. By default it has a replication factor of three and is a month old.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct RepositoryRow {
-    /// Its name.
+    /// Repository name.
     pub name: String,
-    /// Copies it ought to have.
-    pub wanted: Option<i64>,
-    /// Bytes of one copy.
+    /// Replication factor.
+    pub replication_factor: Option<i64>,
+    /// Size of one replica in bytes.
     pub bytes: Option<i64>,
-    /// How long ago it was made.
+    /// Time since it was created.
     pub age: Option<String>,
-    /// Whether it was removed.
+    /// Whether it has been removed.
     #[serde(default)]
     pub removed: bool,
-    /// How long ago it was removed; none: now.
+    /// Time since it was removed. Default zero.
     pub removed_for: Option<String>,
-    /// Fileservers with a live copy in sync, verified an hour ago.
+    /// Fileservers that store a live, in-sync replica verified an hour ago.
     #[serde(default)]
     pub on: Vec<String>,
 }
 
-/// A replica: live, in sync, verified an hour ago, where nothing else is said.
+/// A replica. By default it is live, in sync and was verified an hour ago.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct ReplicaRow {
-    /// The repository's name.
+    /// Repository name.
     pub repository: String,
-    /// The fileserver's name.
+    /// Fileserver name.
     pub fileserver: String,
-    /// What it may do.
+    /// Lifecycle state.
     pub state: Option<ReplicaState>,
-    /// For how long it has been out of sync.
+    /// Time for which it has been out of sync.
     pub out_of_sync: Option<String>,
-    /// Whether its checksum is unknown.
+    /// Whether it is corrupt, so that its checksum is unknown.
     #[serde(default)]
-    pub damaged: bool,
-    /// Its version; repositories have version 5.
+    pub corrupt: bool,
+    /// Replica version. Repositories are at version 5.
     pub version: Option<i64>,
-    /// How long ago it was compared with its disk, or `never`.
+    /// Time since it was last verified, or `never`.
     pub verified: Option<String>,
-    /// For how long its state has been what it is; none: since now.
+    /// Time since its state last changed. Default zero.
     pub since: Option<String>,
-    /// Bytes on its disk; none: a megabyte, as repositories have.
+    /// Size on disk in bytes. Default 1 MB, as for repositories.
     pub bytes: Option<i64>,
-    /// Packs, as last counted; none: 1.
+    /// Number of packs. Default 1.
     pub packs: Option<i64>,
-    /// Loose objects, as last counted; none: 0.
+    /// Number of loose objects. Default 0.
     pub loose: Option<i64>,
     /// Whether it has a bitmap and a commit-graph.
     #[serde(default)]
     pub indexed: bool,
-    /// How long ago its objects were checked; none: never.
+    /// Time since it was last scrubbed. Default never.
     pub scrubbed: Option<String>,
 }
 
-/// A difference that the inventory found.
+/// A difference found by the inventory.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct InventoryRow {
-    /// The repository's name.
+    /// Repository name.
     pub repository: String,
-    /// The fileserver's name.
+    /// Fileserver name.
     pub fileserver: String,
     /// `missing`, `changed` or `untracked`.
     pub found: String,
-    /// For how long; none: since now.
+    /// Age of the difference. Default zero.
     pub since: Option<String>,
 }
 
-/// What is remembered of a goal: evaluated a minute ago where nothing else is said.
+/// The stored state of a goal. By default it was evaluated a minute ago.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct GoalStateRow {
-    /// The goal's name.
+    /// Goal name.
     pub goal: String,
     /// `met`, `unmet` or `unknown`.
     pub state: GoalState,
-    /// Findings after the last evaluation that finished.
+    /// Number of findings after the last completed evaluation.
     #[serde(default)]
     pub findings: i64,
-    /// Evaluations in a row that did not finish.
+    /// Number of consecutive failed evaluations.
     #[serde(default)]
     pub failures: i64,
-    /// How long ago the last evaluation began; none: a minute.
+    /// Time since the last evaluation started. Default one minute.
     pub evaluated: Option<String>,
-    /// How long the last evaluation took.
-    pub took: Option<String>,
-    /// Why it is unknown.
+    /// Duration of the last evaluation.
+    pub duration: Option<String>,
+    /// The error that made the goal unknown.
     pub error: Option<String>,
 }
 
@@ -222,105 +223,105 @@ pub struct GoalStateRow {
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct FindingRow {
-    /// The goal's name.
+    /// Goal name.
     pub goal: String,
-    /// As the tables have it: `replica:1:2`; ids count from 1 in the case's order.
+    /// Subject in database form, such as `replica:1:2`. IDs count from 1 in the case's order.
     pub subject: String,
-    /// Its repair; none: it is only listed.
+    /// Repair name. Without one, the finding is only listed.
     pub repair: Option<String>,
-    /// What it waits for.
+    /// State of the finding.
     pub state: FindingState,
-    /// How long ago it was opened; none: an hour.
+    /// Time since it was opened. Default one hour.
     pub opened: Option<String>,
-    /// For how long its repair could have started; none: as long as it is open.
+    /// Time for which its repair has been due. Defaults to the finding's age.
     pub due: Option<String>,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     #[serde(default)]
     pub tries: i64,
 }
 
-/// An attempt that ended.
+/// A finished attempt.
 #[derive(Debug, Clone, PartialEq, Deserialize)]
 #[serde(deny_unknown_fields)]
 pub struct AttemptRow {
-    /// Its repair.
+    /// Repair name.
     pub repair: String,
-    /// How long ago it ended.
+    /// Time since it finished.
     pub ended: String,
-    /// How it ended; none: `succeeded`.
+    /// Outcome. Default `succeeded`.
     pub outcome: Option<String>,
-    /// What it did; none: a step of its repair's name.
+    /// Step name. Defaults to the repair name.
     pub step: Option<String>,
-    /// The name of the repository it was done to; none: one that the case does not hold.
+    /// Repository name. Defaults to a repository outside the case.
     pub repository: Option<String>,
-    /// The name of the fileserver that was changed.
+    /// Name of the destination fileserver.
     pub destination: Option<String>,
 }
 
-/// Why a fixture could not be run.
+/// An error in loading or running a fixture.
 #[derive(Debug, thiserror::Error)]
 pub enum FixtureError {
-    /// The file is no fixture.
+    /// The fixture file is invalid.
     #[error("{0}")]
     File(String),
-    /// The scratch database failed.
-    #[error("writing a case into the scratch database")]
+    /// A query on the scratch database failed.
+    #[error("cannot write the case to the scratch database")]
     Scratch(#[from] sqlx::Error),
-    /// The goal failed.
+    /// The goal's evaluation failed.
     #[error(transparent)]
-    Goal(#[from] Problem),
+    Goal(#[from] GoalError),
 }
 
 impl Fixture {
-    /// Reads a fixture's file. The path is for errors.
+    /// Parses a fixture file. `path` is used only in errors.
     ///
     /// # Errors
-    /// Naming file, line and column, the case, the key and what is allowed.
+    /// Returns the file, line and column, the case, the key and the allowed values.
     pub fn parse(path: &Path, text: &str) -> Result<Self, FixtureError> {
-        read::read(path, text, None)
+        parse::read(path, text, None)
     }
 
-    /// The same, and what is expected must be what a goal about this kind of subject can return.
+    /// Parses a fixture file and checks that its expectations are valid subjects of `kind`.
     ///
     /// # Errors
-    /// As [`parse`](Self::parse).
+    /// See [`parse`](Self::parse).
     pub fn parse_for(path: &Path, text: &str, kind: SubjectKind) -> Result<Self, FixtureError> {
-        read::read(path, text, Some(kind))
+        parse::read(path, text, Some(kind))
     }
 }
 
-/// Runs one case; `None` when it is as expected, else expected against returned, line by line.
+/// Runs one case. Returns `None` if it passes, or a diff of expected and returned subjects.
 ///
 /// # Errors
-/// When it could not be run at all.
+/// Fails if the case cannot be run.
 pub async fn run(
-    scratch: &mut Scratch,
-    source: &Source,
+    scratch: &mut FixtureDatabase,
+    source: &GoalEvaluator,
     goal: &Goal,
-    case: &Case,
+    case: &FixtureCase,
 ) -> Result<Option<String>, FixtureError> {
     let names = scratch.write(case).await?;
     let returned = evaluate(source, goal).await?;
     let mut lines = compare::compare(goal.subject, case, &names, &returned);
-    for subject in asked(goal.subject, case, &names, &returned) {
-        let holds = returned.iter().any(|exception| exception.subject == subject);
-        if source.recheck_at(goal, &subject, Some(MOMENT)).await? != holds {
-            lines.push(compare::disagreement(&names.show(&subject), holds));
+    for subject in subjects_to_recheck(goal.subject, case, &names, &returned) {
+        let is_violated = returned.iter().any(|exception| exception.subject == subject);
+        if source.recheck_at(goal, &subject, Some(FIXTURE_TIME)).await? != is_violated {
+            lines.push(compare::disagreement(&names.display_name(&subject), is_violated));
         }
     }
     if !lines.is_empty() {
-        let is_returned = |name: &str| returned.iter().any(|row| names.show(&row.subject) == name);
-        lines.extend(compare::sizes(goal, case, is_returned));
+        let is_returned = |name: &str| returned.iter().any(|row| names.display_name(&row.subject) == name);
+        lines.extend(compare::size_hints(goal, case, is_returned));
     }
     if !lines.is_empty() && !goal.params.is_empty() {
-        lines.push(format!("  ({})", compare::bound(goal)));
+        lines.push(format!("  ({})", compare::describe_params(goal)));
     }
     Ok((!lines.is_empty()).then(|| lines.join("\n")))
 }
 
-/// What is asked again one by one: every subject that the case holds. Keys are made up by goals, so of these the
-/// returned and the expected ones.
-fn asked(kind: SubjectKind, case: &Case, names: &Names, returned: &[Exception]) -> Vec<Subject> {
+/// Returns the subjects to recheck: all subjects in the case. Goals generate their own keys, so for
+/// keys these are the returned and expected ones.
+fn subjects_to_recheck(kind: SubjectKind, case: &FixtureCase, names: &CaseIds, returned: &[Violation]) -> Vec<Subject> {
     let mut subjects = names.subjects(kind);
     if kind == SubjectKind::Key {
         subjects.extend(returned.iter().map(|row| row.subject.clone()));
@@ -331,7 +332,7 @@ fn asked(kind: SubjectKind, case: &Case, names: &Names, returned: &[Exception]) 
     subjects
 }
 
-async fn evaluate(source: &Source, goal: &Goal) -> Result<Vec<Exception>, FixtureError> {
+async fn evaluate(source: &GoalEvaluator, goal: &Goal) -> Result<Vec<Violation>, FixtureError> {
     let (sender, mut receiver) = mpsc::channel(4);
     let collect = async {
         let mut all = Vec::new();
@@ -340,20 +341,20 @@ async fn evaluate(source: &Source, goal: &Goal) -> Result<Vec<Exception>, Fixtur
         }
         all
     };
-    let (evaluated, returned) = tokio::join!(source.evaluate_at(goal, Some(MOMENT), sender), collect);
+    let (evaluated, returned) = tokio::join!(source.evaluate_at(goal, Some(FIXTURE_TIME), sender), collect);
     evaluated?;
     Ok(returned)
 }
 
-/// The numbers that a case's names were given.
+/// The IDs assigned to a case's names.
 #[derive(Debug, Clone, Default)]
-pub struct Names {
+pub struct CaseIds {
     repositories: BTreeMap<String, i64>,
     fileservers: BTreeMap<String, i64>,
 }
 
-impl Names {
-    fn show(&self, subject: &Subject) -> String {
+impl CaseIds {
+    fn display_name(&self, subject: &Subject) -> String {
         let name = |names: &BTreeMap<String, i64>, id: i64| {
             names
                 .iter()
@@ -374,7 +375,7 @@ impl Names {
         }
     }
 
-    /// Every subject of a kind that the case could return.
+    /// Returns every subject of `kind` in the case.
     fn subjects(&self, kind: SubjectKind) -> Vec<Subject> {
         use crate::model::id::{FileserverId, RepositoryId};
         let repositories = self.repositories.values().map(|id| RepositoryId(*id));
@@ -383,16 +384,16 @@ impl Names {
             SubjectKind::Repository => repositories.map(Subject::Repository).collect(),
             SubjectKind::Fileserver => fileservers.map(Subject::Fileserver).collect(),
             SubjectKind::Replica => repositories
-                .flat_map(|repository| fileservers.clone().map(move |one| Subject::Replica(repository, one)))
+                .flat_map(|repository| fileservers.clone().map(move |fileserver| Subject::Replica(repository, fileserver)))
                 .collect(),
             SubjectKind::Key => Vec::new(),
         }
     }
 }
 
-/// A length of time before the moment, as that moment.
+/// Converts a duration to the timestamp that long before the fixture time.
 fn ago(text: &str) -> Result<Millis, FixtureError> {
-    let length = value::duration(text)
-        .ok_or_else(|| FixtureError::File(format!("\"{text}\" is not {}", value::DURATION_FORM)))?;
-    Ok(MOMENT - length)
+    let duration = value::duration(text)
+        .ok_or_else(|| FixtureError::File(format!("\"{text}\" is not {}", value::DURATION_SYNTAX)))?;
+    Ok(FIXTURE_TIME - duration)
 }

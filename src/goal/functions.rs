@@ -1,96 +1,97 @@
-//! Functions that a goal may not call, each with its reason.
+//! Deny list of SQL functions for goals, with a reason for each.
 //!
-//! This list is for people: it says early and in words what would go wrong. The wall
-//! is elsewhere: a role that may only read, a read-only session, a deadline.
+//! The list exists to give early, readable errors. It is not the security boundary, which consists
+//! of a read-only role, a read-only session and a timeout.
 
-/// Why a function may not be called, and what to do instead.
+/// The reason a function is denied, and the suggested alternative.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Reason {
-    /// Why.
+pub struct DenyReason {
+    /// Explanation for the denial.
     pub why: &'static str,
-    /// What to do.
+    /// Suggested fix.
     pub hint: &'static str,
 }
 
-const fn reason(why: &'static str, hint: &'static str) -> Reason {
-    Reason { why, hint }
+const fn reason(why: &'static str, hint: &'static str) -> DenyReason {
+    DenyReason { why, hint }
 }
 
-const CLOCK: Reason =
-    reason("an evaluation must be repeatable", "use :now, read once from the database's clock");
-const CHANCE: Reason = reason(
-    "an evaluation must be repeatable, and this gives another answer each time",
-    "leave it out, or choose by a column",
+const CLOCK: DenyReason =
+    reason("an evaluation must be repeatable", "use :now, which is read once from the database's clock");
+const NONDETERMINISTIC: DenyReason = reason(
+    "an evaluation must be repeatable, and this function is not deterministic",
+    "remove it, or select by a column",
 );
-const SLEEP: Reason =
-    reason("a goal must not wait", "leave it out: `-- schedule:` says when a goal is asked");
-const STATE: Reason =
-    reason("it changes something, and a goal only reads", "leave it out: what is returned, a repair mends");
-const OUTSIDE: Reason = reason(
-    "it reaches files, programs or other servers, and a goal reads tables only",
-    "read tables: `-- database:` names another database",
+const SLEEP: DenyReason =
+    reason("a goal must not wait", "remove it: `-- schedule:` controls when a goal runs");
+const SIDE_EFFECT: DenyReason =
+    reason("it has side effects, and goals are read-only", "remove it: repairs act on the rows that a goal returns");
+const EXTERNAL_ACCESS: DenyReason = reason(
+    "it accesses files, programs or other servers, and goals may only read tables",
+    "query tables instead: `-- database:` selects another database",
 );
-const TEXT: Reason =
-    reason("it runs text as SQL, which nobody could check", "write that query itself, as a part of this one");
-const SERVER: Reason = reason(
-    "it acts on the server or on other sessions, and a goal reads tables only",
-    "read the tables of docs/reference/tables.md",
+const DYNAMIC_SQL: DenyReason =
+    reason("it runs text as SQL, which cannot be checked", "write that query inline");
+const SERVER: DenyReason = reason(
+    "it acts on the server or other sessions, and goals may only read tables",
+    "use the tables in docs/reference/tables.md",
 );
 
-/// Words that read the clock without parentheses.
+/// Keywords that read the clock without parentheses.
 pub const CLOCK_WORDS: [&str; 5] =
     ["current_timestamp", "current_date", "current_time", "localtime", "localtimestamp"];
 
-/// SQLite's functions that read the clock when they are given no moment.
+/// SQLite functions that read the clock when called without a time argument.
 pub const CLOCK_DEFAULTS: [&str; 6] = ["date", "time", "datetime", "julianday", "unixepoch", "strftime"];
 
-/// Names, and why they are refused.
-const NAMES: [(Reason, &[&str]); 6] = [
+/// Denied function names, grouped by reason.
+const DENIED_NAMES: [(DenyReason, &[&str]); 6] = [
     (CLOCK, &["now", "age", "clock_timestamp", "statement_timestamp", "transaction_timestamp", "timeofday"]),
-    (CHANCE, &["random", "random_normal", "randomblob", "gen_random_uuid", "gen_random_bytes", "uuid"]),
-    (CHANCE, &["currval", "lastval", "changes", "total_changes", "last_insert_rowid"]),
-    (STATE, &["setseed", "nextval", "setval", "set_config", "txid_current", "lowrite", "loread"]),
-    (OUTSIDE, &["readfile", "writefile", "edit", "load_extension", "fts3_tokenizer", "fsdir", "lsmode"]),
-    (TEXT, &["ts_stat", "ts_rewrite"]),
+    (NONDETERMINISTIC, &["random", "random_normal", "randomblob", "gen_random_uuid", "gen_random_bytes", "uuid"]),
+    (NONDETERMINISTIC, &["currval", "lastval", "changes", "total_changes", "last_insert_rowid"]),
+    (SIDE_EFFECT, &["setseed", "nextval", "setval", "set_config", "txid_current", "lowrite", "loread"]),
+    (EXTERNAL_ACCESS, &["readfile", "writefile", "edit", "load_extension", "fts3_tokenizer", "fsdir", "lsmode"]),
+    (DYNAMIC_SQL, &["ts_stat", "ts_rewrite"]),
 ];
 
-/// Beginnings of names, in the order in which they are tried, and why they are refused.
-const BEGINNINGS: [(&str, Reason); 12] = [
+/// Denied name prefixes and their reasons, in matching order.
+const DENIED_PREFIXES: [(&str, DenyReason); 12] = [
     ("pg_sleep", SLEEP),
-    ("pg_advisory", STATE),
-    ("pg_try_advisory", STATE),
-    ("pg_notify", STATE),
-    ("pg_read", OUTSIDE),
-    ("pg_ls", OUTSIDE),
-    ("pg_stat_file", OUTSIDE),
+    ("pg_advisory", SIDE_EFFECT),
+    ("pg_try_advisory", SIDE_EFFECT),
+    ("pg_notify", SIDE_EFFECT),
+    ("pg_read", EXTERNAL_ACCESS),
+    ("pg_ls", EXTERNAL_ACCESS),
+    ("pg_stat_file", EXTERNAL_ACCESS),
     ("pg_", SERVER),
-    ("lo_", STATE),
-    ("dblink", OUTSIDE),
-    ("uuid_generate", CHANCE),
-    ("brin_", STATE),
+    ("lo_", SIDE_EFFECT),
+    ("dblink", EXTERNAL_ACCESS),
+    ("uuid_generate", NONDETERMINISTIC),
+    ("brin_", SIDE_EFFECT),
 ];
 
-/// Harmless ones among those that begin so.
-const ADMITTED: [&str; 4] = ["pg_typeof", "pg_column_size", "pg_size_pretty", "pg_size_bytes"];
+/// Harmless functions that are exempt from the prefix rules.
+const ALLOWED: [&str; 4] = ["pg_typeof", "pg_column_size", "pg_size_pretty", "pg_size_bytes"];
 
-/// Whether a name is one of the engine's own: what tells of its files and settings, not of the fleet.
+/// Whether a name is internal to the engine and exposes its files or settings.
 #[must_use]
-pub fn is_inner(name: &str) -> bool {
+pub fn is_engine_internal(name: &str) -> bool {
     ["pragma_", "sqlite_"].iter().any(|start| name.starts_with(start)) || name == "dbstat"
 }
 
-/// Why a function may not be called (its name in lower case, without schema), or `None` where it may.
+/// Returns why a function is denied, or `None` if it is allowed. `name` is in lower case and has no
+/// schema.
 #[must_use]
-pub fn refusal(name: &str) -> Option<Reason> {
-    if ADMITTED.contains(&name) {
+pub fn deny_reason(name: &str) -> Option<DenyReason> {
+    if ALLOWED.contains(&name) {
         return None;
     }
     if CLOCK_WORDS.contains(&name) {
         return Some(CLOCK);
     }
     if name.contains("_to_xml") {
-        return Some(TEXT);
+        return Some(DYNAMIC_SQL);
     }
-    let named = NAMES.iter().find(|(_, names)| names.contains(&name)).map(|(why, _)| *why);
-    named.or_else(|| BEGINNINGS.iter().find(|(start, _)| name.starts_with(start)).map(|(_, why)| *why))
+    let named = DENIED_NAMES.iter().find(|(_, names)| names.contains(&name)).map(|(why, _)| *why);
+    named.or_else(|| DENIED_PREFIXES.iter().find(|(start, _)| name.starts_with(start)).map(|(_, why)| *why))
 }

@@ -1,17 +1,16 @@
-//! The goals of a directory: loaded whole, read again when asked, the last good version of each kept.
+//! Loads and reloads the goals in a directory, keeping the last valid version of each.
 //!
-//! A text becomes the running one only when it parses, its repair exists and takes its
-//! subject, and the real engine prepared it. A bad or half-written text changes nothing
-//! but the goal's error. What is unlike before is read twice, a moment apart, so that a
-//! file in the middle of being saved is neither taken nor missed. Files that are no
-//! goals (hidden ones, editors' backups, other endings) are passed over.
+//! A definition becomes active only if it parses, its repair exists and accepts its subject, and
+//! the database can prepare it. An invalid or partly written file only sets the goal's error.
+//! Changed files are read twice with a short delay, so that a file being saved is neither loaded
+//! nor considered missing. Hidden files, editor backups and other extensions are ignored.
 
 use super::file::{Goal, MAX_FILE_BYTES, stem, too_long};
 use super::lint;
-use super::session::{Problem, Source};
-use super::setting::{self, Setting};
+use super::session::{GoalError, GoalEvaluator};
+use super::overrides::{self, GoalOverride};
 use super::sqlstate::{FILE, HEADER};
-use super::text::{of_whole, utf8};
+use super::diagnostic::{whole_file_error, utf8};
 use crate::model::goal::{GoalStatus, SubjectKind};
 use futures::stream::{self, StreamExt as _};
 use std::collections::BTreeMap;
@@ -22,242 +21,248 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 mod fallbacks;
-mod half;
-mod known;
-mod resumed;
+mod truncation;
+mod repairs;
+mod restore;
 pub mod strays;
 
-pub use super::shipped::{shipped, write_shipped};
-pub use fallbacks::Fallbacks;
+pub use super::builtin::{builtin_goals, write_builtin};
+pub use fallbacks::FallbackVersions;
 
-/// Goals of one directory; a fleet has dozens.
+/// Maximum number of goal files in a directory. A typical fleet has dozens.
 const MAX_FILES: usize = 1_000;
-/// Goals examined at a time.
-const EXAMINED: usize = 4;
-/// Between the two readings of what changed.
-const SETTLING: Duration = Duration::from_millis(200);
-/// So long a goal runs on whose file is gone. Half of an edit, a directory that is being changed, or a person's slip
-/// look the same as a removal that is meant: this one closes all its findings, and has time.
-pub const GONE_AFTER: Duration = Duration::from_mins(10);
+/// Number of goals validated concurrently.
+const VALIDATION_CONCURRENCY: usize = 4;
+/// Delay between the two reads of changed files.
+const REREAD_DELAY: Duration = Duration::from_millis(200);
+/// Time for which a goal keeps running after its file disappears. Removing a goal closes all its
+/// findings, and a partial edit, a directory swap or a mistake looks the same as an intended
+/// removal.
+pub const REMOVAL_GRACE_PERIOD: Duration = Duration::from_mins(10);
 
-/// The known repairs, and the subject that each takes.
-pub type Repairs = BTreeMap<String, SubjectKind>;
+/// The known repairs and the subject kind that each accepts.
+pub type RepairSubjects = BTreeMap<String, SubjectKind>;
 
-/// One goal's file as it stands: what runs, and what is wrong with the newest text.
+/// The state of one goal file: its active version and any error in the latest text.
 #[derive(Debug, Clone, Default)]
-pub struct Entry {
-    /// The goal's name.
+pub struct GoalEntry {
+    /// Goal name.
     pub name: String,
-    /// The version that runs; none: no good one was ever loaded.
+    /// The active version, or `None` if no valid version was ever loaded.
     pub running: Option<Arc<Goal>>,
-    /// Why the text on disk is not what runs: `goals/x.sql:7:12: …`.
+    /// Why the file on disk is not active, such as `goals/x.sql:7:12: …`.
     pub error: Option<String>,
-    /// Digest of the text on disk, where it never came to an end and the version before it runs in its place.
-    pub gave_way: Option<String>,
-    /// Whether there is no text on disk any more: the goal goes with its file, a while later ([`GONE_AFTER`]).
-    pub without_file: bool,
+    /// Digest of the file on disk, if it never completed an evaluation and was rolled back to the
+    /// previous version.
+    pub rolled_back: Option<String>,
+    /// Whether the file is missing. The goal is removed after [`REMOVAL_GRACE_PERIOD`].
+    pub file_missing: bool,
 }
 
-impl Entry {
-    /// The same, with these settings over what runs.
+impl GoalEntry {
+    /// Returns the entry with overrides applied to its active version.
     #[must_use]
-    pub fn set(&self, over: &[Setting]) -> Self {
-        let running = self.running.as_ref().map(|goal| Arc::new(setting::over(goal, over).0));
+    pub fn with_overrides(&self, overrides: &[GoalOverride]) -> Self {
+        let running = self.running.as_ref().map(|goal| Arc::new(overrides::apply_overrides(goal, overrides).0));
         Self { running, ..self.clone() }
     }
 }
 
-/// The goals of one directory.
+/// The goals loaded from one directory.
 #[derive(Debug)]
-pub struct Library {
+pub struct GoalLibrary {
     dir: PathBuf,
-    source: Source,
-    repairs: Repairs,
+    source: GoalEvaluator,
+    repairs: RepairSubjects,
     slots: BTreeMap<String, Slot>,
-    fallbacks: Fallbacks,
-    gone_after: Duration,
+    fallbacks: FallbackVersions,
+    removal_grace: Duration,
     resumed: bool,
-    /// When this program read them first.
-    loaded: Instant,
+    /// When this process first loaded the directory.
+    loaded_at: Instant,
 }
 
-/// An entry, and the text that was judged last; none: it has to be judged again.
+/// An entry and its last validated file contents. `validated` is `None` if the file must be
+/// validated again.
 #[derive(Debug)]
 struct Slot {
-    entry: Entry,
-    judged: Option<Read>,
-    /// The version that ran before this one, until this one has shown that it comes to an end.
-    before: Option<Arc<Goal>>,
-    /// Since when its file is gone.
-    gone: Option<Instant>,
+    entry: GoalEntry,
+    validated: Option<GoalFile>,
+    /// The previous version, kept until the active one completes an evaluation.
+    previous: Option<Arc<Goal>>,
+    /// When the file disappeared.
+    missing_since: Option<Instant>,
 }
 
-/// What a reading of the directory found under one name; `why` is the whole sentence that people see.
+/// The result of reading one goal file. `reason` is the complete user-facing message.
 #[derive(Debug, Clone, PartialEq, Eq)]
-enum Read {
+enum GoalFile {
     Text { path: PathBuf, text: String },
-    Unreadable { path: PathBuf, why: String },
+    Unreadable { path: PathBuf, reason: String },
 }
 
-impl Library {
-    /// Loads a directory. Files that are no good are entries with an error; they stop nothing.
+impl GoalLibrary {
+    /// Loads a directory. Invalid files become entries with an error.
     ///
     /// # Errors
-    /// When the directory is missing or cannot be read.
-    pub async fn load(dir: &Path, source: Source, repairs: Repairs) -> Result<Self, Problem> {
-        let (slots, fallbacks) = (BTreeMap::new(), Fallbacks::default());
-        let (dir, gone_after, resumed) = (dir.to_owned(), GONE_AFTER, false);
-        let loaded = Instant::now();
-        let mut library = Self { dir, source, repairs, slots, fallbacks, gone_after, resumed, loaded };
+    /// Fails if the directory is missing or unreadable.
+    pub async fn load(dir: &Path, source: GoalEvaluator, repairs: RepairSubjects) -> Result<Self, GoalError> {
+        let (slots, fallbacks) = (BTreeMap::new(), FallbackVersions::default());
+        let (dir, removal_grace, resumed) = (dir.to_owned(), REMOVAL_GRACE_PERIOD, false);
+        let loaded_at = Instant::now();
+        let mut library = Self { dir, source, repairs, slots, fallbacks, removal_grace, resumed, loaded_at };
         let found = library.read().await?;
-        library.judge(found).await;
+        library.validate_changed(found).await;
         Ok(library)
     }
 
-    /// Reads the directory again; returns whether any entry is another than before. The last good version of
-    /// each goal stays; a goal whose file is gone goes after a while ([`GONE_AFTER`]).
+    /// Reloads the directory and returns whether any entry changed. The last valid version of each
+    /// goal stays active. A goal whose file is missing is removed after [`REMOVAL_GRACE_PERIOD`].
     ///
     /// # Errors
-    /// When the directory is missing or cannot be read; then everything stays as it was.
-    pub async fn reload(&mut self) -> Result<bool, Problem> {
+    /// Fails without changing anything if the directory is missing or unreadable.
+    pub async fn reload(&mut self) -> Result<bool, GoalError> {
         let found = self.read().await?;
-        if self.is_as_judged(&found) {
+        if self.is_unchanged(&found) {
             return Ok(false);
         }
-        tokio::time::sleep(SETTLING).await;
-        let mut again = self.read().await?;
-        let missed = self.miss(|name| !found.contains_key(name) && !again.contains_key(name));
-        again.retain(|name, read| found.get(name) == Some(read));
-        let changed = self.judge(again).await;
+        tokio::time::sleep(REREAD_DELAY).await;
+        let mut reread = self.read().await?;
+        let missed = self.handle_missing(|name| !found.contains_key(name) && !reread.contains_key(name));
+        reread.retain(|name, read| found.get(name) == Some(read));
+        let changed = self.validate_changed(reread).await;
         Ok(changed || missed)
     }
 
-    /// Notes whose file is gone: the last good version runs on for a while, with an error. What has no good version
-    /// goes at once; what has one and never came to an end does when SQL says so ([`Self::heed`]). Returns whether
-    /// any entry is another than before.
-    fn miss(&mut self, is_gone: impl Fn(&str) -> bool) -> bool {
-        let (now, before) = (Instant::now(), self.slots.len());
+    /// Handles missing files and returns whether any entry changed. The last valid version keeps
+    /// running with an error for the grace period. A goal without a valid version is removed
+    /// immediately. [`Self::sync_states`] removes goals that never completed an evaluation.
+    fn handle_missing(&mut self, is_missing: impl Fn(&str) -> bool) -> bool {
+        let (now, previous) = (Instant::now(), self.slots.len());
         let mut changed = false;
-        for (_, slot) in self.slots.iter_mut().filter(|(name, _)| is_gone(name)) {
-            changed |= slot.lose_file(now, self.gone_after);
+        for (_, slot) in self.slots.iter_mut().filter(|(name, _)| is_missing(name)) {
+            changed |= slot.mark_missing(now, self.removal_grace);
         }
-        let keep = |slot: &Slot| slot.gone.is_none_or(|since| now - since < self.gone_after);
-        self.slots.retain(|_, slot| slot.gone.is_none() || (slot.entry.running.is_some() && keep(slot)));
-        changed || self.slots.len() != before
+        let keep = |slot: &Slot| slot.missing_since.is_none_or(|since| now - since < self.removal_grace);
+        self.slots.retain(|_, slot| slot.missing_since.is_none() || (slot.entry.running.is_some() && keep(slot)));
+        changed || self.slots.len() != previous
     }
 
-    /// The same, sharing with other libraries of the process what edits gave way to.
+    /// Shares fallback versions with the other libraries in this process.
     #[must_use]
-    pub fn with(self, fallbacks: &Fallbacks) -> Self {
+    pub fn with_fallbacks(self, fallbacks: &FallbackVersions) -> Self {
         Self { fallbacks: fallbacks.clone(), ..self }
     }
 
-    /// Whether SQL may know more of an entry: of a version that came to no end here yet, or of one whose file is gone.
+    /// Whether goal states from the database could change an entry, because a version is unproven
+    /// or a file is missing.
     #[must_use]
-    pub fn is_open(&self) -> bool {
-        let is_open = |slot: &Slot| slot.before.is_some() || slot.gone.is_some();
-        !self.fallbacks.is_empty() || self.slots.values().any(is_open)
+    pub fn needs_sync(&self) -> bool {
+        let needs_sync = |slot: &Slot| slot.previous.is_some() || slot.missing_since.is_some();
+        !self.fallbacks.is_empty() || self.slots.values().any(needs_sync)
     }
 
-    /// Takes over what SQL knows, from whichever controller: a version that was evaluated to its end needs no other to
-    /// fall back on, one that gave way does so here, and a goal whose file is gone has nothing to lose if none of its
-    /// evaluations ever came to an end: it goes at once.
-    pub fn heed(&mut self, states: &[GoalStatus]) {
+    /// Applies goal states that any controller has stored in the database. A version that completed
+    /// an evaluation drops its fallback, and a version rolled back elsewhere is rolled back here. A
+    /// goal with a missing file and no completed evaluation has no findings to lose and is removed
+    /// immediately.
+    pub fn sync_states(&mut self, states: &[GoalStatus]) {
         self.slots.retain(|name, slot| {
             let state = states.iter().find(|state| state.goal == *name);
-            let barren = state.is_none_or(|state| state.finished_at.is_none());
+            let never_completed = state.is_none_or(|state| state.finished_at.is_none());
             if let Some(state) = state {
-                slot.heed(state, self.fallbacks.get(name));
+                slot.sync_states(state, self.fallbacks.get(name));
             }
-            !(slot.gone.is_some() && barren)
+            !(slot.missing_since.is_some() && never_completed)
         });
     }
 
-    /// All entries, by name.
-    pub fn entries(&self) -> impl Iterator<Item = &Entry> {
+    /// Returns all entries, sorted by name.
+    pub fn entries(&self) -> impl Iterator<Item = &GoalEntry> {
         self.slots.values().map(|slot| &slot.entry)
     }
 
-    /// The goals that run, by name.
+    /// Returns the active goals, sorted by name.
     pub fn running(&self) -> impl Iterator<Item = &Arc<Goal>> {
         self.entries().filter_map(|entry| entry.running.as_ref())
     }
 
-    /// The entry of a name.
+    /// Returns the entry for a goal name.
     #[must_use]
-    pub fn get(&self, name: &str) -> Option<&Entry> {
+    pub fn get(&self, name: &str) -> Option<&GoalEntry> {
         self.slots.get(name).map(|slot| &slot.entry)
     }
 
-    /// A version of a goal was evaluated to its end: it needs no other to fall back on.
-    pub fn ended(&mut self, name: &str, digest: &str) {
+    /// Records that a version completed an evaluation, so that its fallback is no longer needed.
+    pub fn mark_completed(&mut self, name: &str, digest: &str) {
         if let Some(slot) = self.slots.get_mut(name).filter(|slot| slot.runs(digest)) {
-            slot.before = None;
+            slot.previous = None;
         }
     }
 
-    /// The version to fall back on, as long as the one that runs has not shown that it comes to an end.
+    /// Returns the fallback version while the active one has not completed an evaluation.
     #[must_use]
-    pub fn before(&self, name: &str) -> Option<&Arc<Goal>> {
-        self.slots.get(name).and_then(|slot| slot.before.as_ref())
+    pub fn previous(&self, name: &str) -> Option<&Arc<Goal>> {
+        self.slots.get(name).and_then(|slot| slot.previous.as_ref())
     }
 
-    /// Has a version of a goal give way to the one before it, if it never came to an end: no check finds out that a
-    /// query has none. Returns whether that is so; it lasts until the file has another text.
-    pub fn give_way(&mut self, name: &str, digest: &str, why: &str) -> bool {
+    /// Rolls back a version that has never completed an evaluation, because no static check detects
+    /// an endless query. Returns whether it rolled back. The rollback lasts until the file changes.
+    pub fn roll_back(&mut self, name: &str, digest: &str, reason: &str) -> bool {
         let Some(slot) = self.slots.get_mut(name).filter(|slot| slot.runs(digest)) else { return false };
-        let gave_way = slot.give_way(format!("{why}; it was never evaluated to its end"));
-        if let Some(running) = slot.entry.running.as_ref().filter(|_| gave_way) {
+        let rolled_back = slot.roll_back(format!("{reason}; this version never completed an evaluation"));
+        if let Some(running) = slot.entry.running.as_ref().filter(|_| rolled_back) {
             self.fallbacks.put(running);
         }
-        gave_way
+        rolled_back
     }
 
-    /// The directory.
+    /// Returns the goals directory.
     #[must_use]
     pub fn dir(&self) -> &Path {
         &self.dir
     }
 
-    fn is_as_judged(&self, found: &BTreeMap<String, Read>) -> bool {
+    fn is_unchanged(&self, found: &BTreeMap<String, GoalFile>) -> bool {
         self.slots.len() == found.len()
             && found.iter().all(|(name, read)| {
-                self.slots.get(name).is_some_and(|slot| slot.judged.as_ref() == Some(read))
+                self.slots.get(name).is_some_and(|slot| slot.validated.as_ref() == Some(read))
             })
     }
 
-    /// Judges what is unlike what was judged before; returns whether any entry changed.
-    async fn judge(&mut self, found: BTreeMap<String, Read>) -> bool {
+    /// Validates the files that changed since their last validation. Returns whether any entry
+    /// changed.
+    async fn validate_changed(&mut self, found: BTreeMap<String, GoalFile>) -> bool {
         let mut changed = false;
-        let new = |(name, read): &(String, Read)| {
-            self.slots.get(name).is_none_or(|slot| slot.judged.as_ref() != Some(read))
+        let new = |(name, read): &(String, GoalFile)| {
+            self.slots.get(name).is_none_or(|slot| slot.validated.as_ref() != Some(read))
         };
         let new: Vec<_> = found.into_iter().filter(new).collect();
-        // Side by side: one whose database does not answer holds up no other.
+        // Validate concurrently, so that one unresponsive database does not delay other goals.
         let (source, repairs) = (&self.source, &self.repairs);
-        let examined: Vec<_> = new.iter().map(|(_, read)| examine(read, source, repairs)).collect();
-        let verdicts: Vec<_> = stream::iter(examined).buffered(EXAMINED).collect().await;
-        for ((name, read), verdict) in new.into_iter().zip(verdicts) {
+        let validations: Vec<_> = new.iter().map(|(_, read)| validate_file(read, source, repairs)).collect();
+        let results: Vec<_> = stream::iter(validations).buffered(VALIDATION_CONCURRENCY).collect().await;
+        for ((name, read), result) in new.into_iter().zip(results) {
             if let Some(slot) = self.slots.get_mut(&name) {
-                (slot.gone, slot.entry.without_file) = (None, false);
+                (slot.missing_since, slot.entry.file_missing) = (None, false);
             }
-            let entry = Entry { name: name.clone(), ..Entry::default() };
+            let entry = GoalEntry { name: name.clone(), ..GoalEntry::default() };
             let slot =
-                self.slots.entry(name).or_insert(Slot { entry, judged: None, before: None, gone: None });
+                self.slots.entry(name).or_insert(Slot { entry, validated: None, previous: None, missing_since: None });
             if slot.entry.running.is_none() {
-                changed |= slot.run_unjudged(&read, &self.source, &verdict);
+                changed |= slot.activate_unvalidated(&read, &self.source, &result);
             }
-            let verdict = half::refused(verdict, slot.entry.running.as_deref());
-            changed |= slot.settle(read, verdict);
+            let result = truncation::reject_truncated(result, slot.entry.running.as_deref());
+            changed |= slot.apply_result(read, result);
         }
         changed
     }
 
-    async fn read(&self) -> Result<BTreeMap<String, Read>, Problem> {
-        let files = list(&self.dir).await.map_err(|error| Problem {
+    async fn read(&self) -> Result<BTreeMap<String, GoalFile>, GoalError> {
+        let files = list(&self.dir).await.map_err(|error| GoalError {
             message: format!("goals directory {}: {error}", self.dir.display()),
-            text: false,
-            late: false,
+            is_definition_error: false,
+            timed_out: false,
         })?;
         let engine = self.source.engine();
         let mut found = BTreeMap::new();
@@ -267,10 +272,10 @@ impl Library {
             };
             match variant {
                 Some(other) if other != engine => {
-                    let what = format!("there is no text for {}", engine.as_str());
+                    let what = format!("there is no variant for {}", engine.as_str());
                     let hint = format!("{name}.sql or {name}.{}.sql is needed", engine.as_str());
-                    let why = of_whole(&path, &what, FILE, &hint).to_string();
-                    found.entry(name).or_insert(Read::Unreadable { path, why });
+                    let reason = whole_file_error(&path, &what, FILE, &hint).to_string();
+                    found.entry(name).or_insert(GoalFile::Unreadable { path, reason });
                 }
                 Some(_) => {
                     found.insert(name, open(path).await);
@@ -292,57 +297,59 @@ impl Slot {
         self.entry.running.as_ref().is_some_and(|goal| goal.digest == digest)
     }
 
-    fn heed(&mut self, state: &GoalStatus, fallback: Option<Arc<Goal>>) {
+    fn sync_states(&mut self, state: &GoalStatus, fallback: Option<Arc<Goal>>) {
         let runs = |digest: &Option<String>| digest.as_ref().is_some_and(|digest| self.runs(digest));
-        let is_it = |goal: &Arc<Goal>| state.digest.as_ref() == Some(&goal.digest);
-        if runs(&state.ended) {
-            self.before = None;
-        } else if runs(&state.gave_way)
-            && let Some(before) = self.before.clone().filter(is_it).or_else(|| fallback.filter(is_it))
+        let matches_state = |goal: &Arc<Goal>| state.digest.as_ref() == Some(&goal.digest);
+        if runs(&state.completed_digest) {
+            self.previous = None;
+        } else if runs(&state.rolled_back_digest)
+            && let Some(previous) = self.previous.clone().filter(matches_state).or_else(|| fallback.filter(matches_state))
         {
-            self.before = Some(before);
-            self.give_way(state.file_error.clone().unwrap_or_default());
+            self.previous = Some(previous);
+            self.roll_back(state.file_error.clone().unwrap_or_default());
         }
     }
 
-    fn give_way(&mut self, error: String) -> bool {
-        let Some(before) = self.before.take() else { return false };
+    fn roll_back(&mut self, error: String) -> bool {
+        let Some(previous) = self.previous.take() else { return false };
         self.entry.error = Some(error);
-        self.entry.gave_way = self.entry.running.replace(before).map(|edit| edit.digest.clone());
+        self.entry.rolled_back = self.entry.running.replace(previous).map(|edit| edit.digest.clone());
         true
     }
 
-    /// Lets a goal run whose own database is away since before this start: its evaluations say that it is
-    /// unknown, where otherwise it would keep the state it had. It is judged when the database is back.
-    fn run_unjudged(&mut self, read: &Read, source: &Source, verdict: &Result<Goal, Problem>) -> bool {
-        let (Err(Problem { text: false, .. }), Read::Text { path, text }) = (verdict, read) else {
+    /// Activates a goal whose external database has been unavailable since startup. Its evaluations
+    /// then report it as unknown instead of leaving a stale state. It is validated when the
+    /// database returns.
+    fn activate_unvalidated(&mut self, read: &GoalFile, source: &GoalEvaluator, result: &Result<Goal, GoalError>) -> bool {
+        let (Err(GoalError { is_definition_error: false, .. }), GoalFile::Text { path, text }) = (result, read) else {
             return false;
         };
         let Ok(goal) = Goal::parse(path, text, source.engine_of(text)) else { return false };
-        if goal.asks_fleet() {
+        if goal.uses_fleet_database() {
             return false;
         }
         self.entry.running = Some(Arc::new(goal));
         true
     }
 
-    /// Takes a verdict; one for which the engine was away is asked for again next time.
-    fn settle(&mut self, read: Read, verdict: Result<Goal, Problem>) -> bool {
-        self.entry.gave_way = None;
-        let (error, running) = match verdict {
+    /// Applies a validation result. If the database was unavailable, the file is validated again on
+    /// the next reload.
+    fn apply_result(&mut self, read: GoalFile, result: Result<Goal, GoalError>) -> bool {
+        self.entry.rolled_back = None;
+        let (error, running) = match result {
             Ok(goal) => (None, Some(Arc::new(goal))),
             Err(problem) => {
-                self.judged = problem.text.then_some(read);
+                self.validated = problem.is_definition_error.then_some(read);
                 let changed = self.entry.error.as_ref() != Some(&problem.message);
                 self.entry.error = Some(problem.message);
                 return changed;
             }
         };
-        self.judged = Some(read);
+        self.validated = Some(read);
         let changed = self.entry.error != error || self.entry.running != running;
         let digest = |goal: &Option<Arc<Goal>>| goal.as_ref().map(|goal| goal.digest.clone());
         if digest(&self.entry.running) != digest(&running) {
-            self.before = self.before.take().or_else(|| self.entry.running.take());
+            self.previous = self.previous.take().or_else(|| self.entry.running.take());
         }
         self.entry.error = error;
         self.entry.running = running;
@@ -350,57 +357,57 @@ impl Slot {
     }
 }
 
-/// Whether a text may run: parsed, its repair known, prepared on the real engine.
-async fn examine(read: &Read, source: &Source, repairs: &Repairs) -> Result<Goal, Problem> {
+/// Validates a file: parses it, checks its repair and prepares it on the database.
+async fn validate_file(read: &GoalFile, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<Goal, GoalError> {
     match read {
-        Read::Text { path, text } => check(path, text, source, repairs).await,
-        Read::Unreadable { why, .. } => Err(Problem { message: why.clone(), text: true, late: false }),
+        GoalFile::Text { path, text } => check(path, text, source, repairs).await,
+        GoalFile::Unreadable { reason, .. } => Err(GoalError { message: reason.clone(), is_definition_error: true, timed_out: false }),
     }
 }
 
-/// Checks one goal's text as the library does before it runs: for the command and for a directory's files.
+/// Validates a goal definition as the library does before activating it. Also used by the CLI.
 ///
 /// # Errors
-/// Naming file, line and column; `text` is false when the engine could not be asked.
-pub async fn check(path: &Path, text: &str, source: &Source, repairs: &Repairs) -> Result<Goal, Problem> {
-    fitting(Goal::parse(path, text, source.engine_of(text))?, source, repairs).await
+/// Returns the file, line and column. The definition is not blamed if the database was unavailable.
+pub async fn check(path: &Path, text: &str, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<Goal, GoalError> {
+    validate_goal(Goal::parse(path, text, source.engine_of(text))?, source, repairs).await
 }
 
-/// What only its surroundings tell of a goal: its repair, and the engine.
-async fn fitting(goal: Goal, source: &Source, repairs: &Repairs) -> Result<Goal, Problem> {
-    remedied(&goal, repairs)?;
-    if let Some(message) = lint::refusal(&goal, source.engine_of(&goal.text)) {
-        return Err(Problem { message, text: true, late: false });
+/// Checks a parsed goal against the known repairs and the database.
+async fn validate_goal(goal: Goal, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<Goal, GoalError> {
+    check_repair(&goal, repairs)?;
+    if let Some(message) = lint::blocking_error(&goal, source.engine_of(&goal.text)) {
+        return Err(GoalError { message, is_definition_error: true, timed_out: false });
     }
     source.check(&goal).await?;
     let engine = source.engine_of(&goal.text);
-    Ok(lint::guarded(goal, engine))
+    Ok(lint::guard_unconditional(goal, engine))
 }
 
-/// A goal's repair must exist and take the goal's subject.
-fn remedied(goal: &Goal, repairs: &Repairs) -> Result<(), Problem> {
+/// Checks that the goal's repair exists and accepts its subject kind.
+fn check_repair(goal: &Goal, repairs: &RepairSubjects) -> Result<(), GoalError> {
     let Some(repair) = &goal.repair else { return Ok(()) };
-    let refuse = |message: String| {
+    let reject = |message: String| {
         let at = goal.text.find("repair:").unwrap_or(0);
-        Err(Problem { message: goal.at(at, format!("{message} ({HEADER})")), text: true, late: false })
+        Err(GoalError { message: goal.format_error(at, format!("{message} ({HEADER})")), is_definition_error: true, timed_out: false })
     };
     match repairs.get(repair) {
         None => {
-            let near = super::text::did_you_mean(repair, repairs.keys().map(String::as_str));
+            let near = super::diagnostic::did_you_mean(repair, repairs.keys().map(String::as_str));
             let known = repairs.keys().map(String::as_str).collect::<Vec<_>>().join(", ");
             let without = "without this line, findings are only listed";
-            refuse(format!("unknown repair \"{repair}\"{near} (repairs: {known}); {without}"))
+            reject(format!("unknown repair \"{repair}\"{near} (repairs: {known}); {without}"))
         }
-        Some(subject) if *subject != goal.subject => refuse(format!(
-            "repair {repair} is done to a {subject}, and this goal is about a {}{}",
+        Some(subject) if *subject != goal.subject => reject(format!(
+            "repair {repair} applies to a {subject}, but this goal's subject is a {}{}",
             goal.subject,
-            known::fitting(repairs, goal.subject)
+            repairs::repair_hint(repairs, goal.subject)
         )),
         Some(_) => Ok(()),
     }
 }
 
-/// Whether a file has a goal's name: hidden files, and what editors leave behind, have not.
+/// Whether a path names a goal file, as opposed to a hidden file or editor backup.
 #[must_use]
 pub fn is_goal_file(path: &Path) -> bool {
     let Some(name) = path.file_name() else { return false };
@@ -409,7 +416,7 @@ pub fn is_goal_file(path: &Path) -> bool {
         && !name.as_encoded_bytes().starts_with(b"#")
 }
 
-/// The goal files of a directory, sorted by name.
+/// Lists the goal files in a directory, sorted by name.
 async fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     let mut entries = tokio::fs::read_dir(dir).await?;
     let mut files = Vec::new();
@@ -425,20 +432,20 @@ async fn list(dir: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(files)
 }
 
-async fn open(path: PathBuf) -> Read {
-    let bound = u64::try_from(MAX_FILE_BYTES).unwrap_or(u64::MAX);
-    let unread = |error: io::Error| {
-        of_whole(&path, &error.to_string(), FILE, "see where a link leads, and whether trued may read there")
+async fn open(path: PathBuf) -> GoalFile {
+    let max_bytes = u64::try_from(MAX_FILE_BYTES).unwrap_or(u64::MAX);
+    let io_error = |error: io::Error| {
+        whole_file_error(&path, &error.to_string(), FILE, "check any symlink target and the file's permissions")
     };
     let read = async {
-        if tokio::fs::metadata(&path).await.map_err(unread)?.len() > bound {
+        if tokio::fs::metadata(&path).await.map_err(io_error)?.len() > max_bytes {
             return Err(too_long().in_file(&path, ""));
         }
-        utf8(&path, tokio::fs::read(&path).await.map_err(unread)?)
+        utf8(&path, tokio::fs::read(&path).await.map_err(io_error)?)
     };
     match read.await {
-        Ok(text) => Read::Text { path, text },
-        Err(error) => Read::Unreadable { path, why: error.to_string() },
+        Ok(text) => GoalFile::Text { path, text },
+        Err(error) => GoalFile::Unreadable { path, reason: error.to_string() },
     }
 }
 

@@ -1,100 +1,102 @@
-//! When a goal is due: its cron schedule, shifted by a stable offset. Pure.
+//! Computes when a goal is due: its cron schedule plus a stable per-goal offset. Performs no I/O.
 
 use super::Goal;
 use crate::model::Millis;
-use crate::model::chance;
+use crate::model::rng;
 use chrono::{DateTime, Utc};
 use cron::Schedule;
 use std::str::FromStr as _;
 
-/// The schedule of goals that name none, unless configured otherwise.
-pub const DEFAULT: &str = "0 */2 * * * *";
+/// Schedule for goals that specify none, unless the configuration overrides it.
+pub const DEFAULT_SCHEDULE: &str = "0 */2 * * * *";
 
-/// Goals are spread over at most this fraction of their period …
-const SPREAD: Millis = 4;
-/// … and never over more than this: a person who waits for a goal sees it soon after its time.
-const LONGEST_SPREAD: Millis = 10_000;
-/// Goals of upkeep come at most so long after the others (decision 0036).
-const LONGEST_DELAY: Millis = 60_000;
+/// Offsets are at most the period divided by this value.
+const SPREAD_DIVISOR: Millis = 4;
+/// Maximum offset, so that results appear soon after the scheduled time.
+const MAX_SPREAD: Millis = 10_000;
+/// Maximum delay of maintenance goals relative to other goals (decision 0036).
+const MAX_STAGGER: Millis = 60_000;
 const HOUR: Millis = 3_600_000;
 
-/// The default schedule; `None` never happens, a test says so.
+/// Returns the default schedule. A test ensures that it is never `None`.
 #[must_use]
 pub fn default() -> Option<Schedule> {
-    Schedule::from_str(DEFAULT).ok()
+    Schedule::from_str(DEFAULT_SCHEDULE).ok()
 }
 
-/// When a goal is due next.
+/// The next evaluation time of a goal.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Due {
-    /// The moment.
+pub struct NextRun {
+    /// When the evaluation is due.
     pub at: Millis,
-    /// The time to the one after it.
+    /// Interval to the following evaluation.
     pub period: Millis,
 }
 
-impl Due {
-    /// Where no schedule says when.
+impl NextRun {
+    /// Returns the fallback of one hour from `now`.
     #[must_use]
     pub const fn hourly(now: Millis) -> Self {
         Self { at: now + HOUR, period: HOUR }
     }
 }
 
-/// The times of one goal.
+/// The evaluation times of one goal.
 #[derive(Debug, Clone, Copy)]
 pub struct Timetable<'a> {
-    /// Its schedule.
+    /// The cron schedule.
     pub schedule: &'a Schedule,
-    /// Its name, which decides its place among the others.
+    /// Goal name, which determines the offset.
     pub goal: &'a str,
-    /// Whether it is evaluated between the times of its schedule, and so not beside those that are in a hurry.
-    pub between: bool,
+    /// Whether the goal runs between its scheduled times, to stay clear of urgent goals.
+    pub staggered: bool,
 }
 
 impl<'a> Timetable<'a> {
-    /// Of a goal; none: neither it nor the configuration has a schedule. `upkeep` names the repairs that have no hurry. A
-    /// goal of theirs goes between the others, unless it has a schedule of its own: then somebody said when.
+    /// Returns a goal's timetable, or `None` if it has no schedule and there is no default. Goals
+    /// whose repair is in `maintenance` are staggered between the others, unless they set their own
+    /// schedule.
     #[must_use]
-    pub fn of(goal: &'a Goal, usual: Option<&'a Schedule>, upkeep: &[&str]) -> Option<Self> {
-        let is_upkeep = goal.repair.as_deref().is_some_and(|repair| upkeep.contains(&repair));
-        let schedule = goal.schedule.as_ref().or(usual)?;
-        Some(Self { schedule, goal: &goal.name, between: is_upkeep && goal.schedule.is_none() })
+    pub fn for_goal(goal: &'a Goal, default_schedule: Option<&'a Schedule>, maintenance: &[&str]) -> Option<Self> {
+        let is_maintenance = goal.repair.as_deref().is_some_and(|repair| maintenance.contains(&repair));
+        let schedule = goal.schedule.as_ref().or(default_schedule)?;
+        Some(Self { schedule, goal: &goal.name, staggered: is_maintenance && goal.schedule.is_none() })
     }
 
-    /// The next time after `now` at which it is due. A schedule without another time is asked again in an hour.
+    /// Returns the first due time after `now`. An exhausted schedule falls back to one hour.
     #[must_use]
-    pub fn next(self, now: Millis) -> Due {
+    pub fn next(self, now: Millis) -> NextRun {
         let mut times = self.after(now);
         match (times.next(), times.next()) {
-            (Some(at), second) => Due { at, period: second.map_or(HOUR, |second| second - at) },
-            (None, _) => Due::hourly(now),
+            (Some(at), second) => NextRun { at, period: second.map_or(HOUR, |second| second - at) },
+            (None, _) => NextRun::hourly(now),
         }
     }
 
-    /// How many times were missed between two moments, up to a bound.
+    /// Counts the due times missed between two timestamps, up to 1,000.
     #[must_use]
     pub fn missed(self, from: Millis, until: Millis) -> u64 {
-        const MOST: usize = 1_000;
-        self.after(from).take(MOST).take_while(|at| *at <= until).count() as u64
+        const MAX_MISSED: usize = 1_000;
+        self.after(from).take(MAX_MISSED).take_while(|at| *at <= until).count() as u64
     }
 
-    /// Its times after a moment.
+    /// Returns the due times after `now`.
     pub fn after(self, now: Millis) -> impl Iterator<Item = Millis> + 'a {
         let period = period(self.schedule, now);
-        let offset = offset(self.goal, period) + if self.between { delay(period) } else { 0 };
-        // The offset belongs to the time before it, so it is taken off before asking.
-        self.schedule.after(&moment(now - offset)).map(move |at| at.timestamp_millis() + offset)
+        let offset = offset(self.goal, period) + if self.staggered { delay(period) } else { 0 };
+        // Subtract the offset first, because it belongs to the preceding scheduled time.
+        self.schedule.after(&to_datetime(now - offset)).map(move |at| at.timestamp_millis() + offset)
     }
 }
 
-/// Half of a period; nothing where that is so short that all goals are close to each other anyway.
+/// Returns half the period, capped. Returns zero for periods so short that all goals run close
+/// together anyway.
 fn delay(period: Millis) -> Millis {
-    if period / 2 > LONGEST_SPREAD { (period / 2).min(LONGEST_DELAY) } else { 0 }
+    if period / 2 > MAX_SPREAD { (period / 2).min(MAX_STAGGER) } else { 0 }
 }
 
 fn period(schedule: &Schedule, now: Millis) -> Millis {
-    let mut times = schedule.after(&moment(now)).map(|at| at.timestamp_millis());
+    let mut times = schedule.after(&to_datetime(now)).map(|at| at.timestamp_millis());
     match (times.next(), times.next()) {
         (Some(first), Some(second)) => second - first,
         _ => 0,
@@ -102,24 +104,24 @@ fn period(schedule: &Schedule, now: Millis) -> Millis {
 }
 
 fn offset(goal: &str, period: Millis) -> Millis {
-    let spread = (period / SPREAD).clamp(0, LONGEST_SPREAD);
-    let hash = chance::of_text(goal);
+    let spread = (period / SPREAD_DIVISOR).clamp(0, MAX_SPREAD);
+    let hash = rng::stable_hash(goal);
     i64::try_from(hash % u64::try_from(spread + 1).unwrap_or(1)).unwrap_or(0)
 }
 
-fn moment(at: Millis) -> DateTime<Utc> {
+fn to_datetime(at: Millis) -> DateTime<Utc> {
     DateTime::from_timestamp_millis(at).unwrap_or(DateTime::UNIX_EPOCH)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::Engine;
+    use crate::goal::SqlEngine;
     use proptest::prelude::*;
     use std::path::Path;
 
-    fn next(schedule: &Schedule, goal: &str, now: Millis) -> Due {
-        Timetable { schedule, goal, between: false }.next(now)
+    fn next(schedule: &Schedule, goal: &str, now: Millis) -> NextRun {
+        Timetable { schedule, goal, staggered: false }.next(now)
     }
 
     fn every_five_seconds() -> Schedule {
@@ -127,14 +129,14 @@ mod tests {
     }
 
     #[test]
-    fn the_default_schedule_is_every_two_minutes() {
+    fn default_schedule_is_every_two_minutes() {
         assert_eq!(next(&default().unwrap(), "replicas-match", 1_000_000).period, 120_000);
     }
 
     #[test]
-    fn goals_do_not_all_start_in_one_second_and_each_keeps_its_place() {
+    fn offsets_are_spread_and_stable() {
         let schedule = default().unwrap();
-        let places: Vec<_> = (0..20)
+        let offsets: Vec<_> = (0..20)
             .map(|n| {
                 let name = format!("goal-{n}");
                 let due = next(&schedule, &name, 0);
@@ -142,52 +144,53 @@ mod tests {
                 due.at % 120_000
             })
             .collect();
-        assert!(places.iter().all(|place| (0..=LONGEST_SPREAD).contains(place)));
-        let distinct: std::collections::BTreeSet<_> = places.iter().map(|place| place / 1_000).collect();
-        assert!(distinct.len() > 5, "{places:?}");
+        assert!(offsets.iter().all(|offset| (0..=MAX_SPREAD).contains(offset)));
+        let distinct: std::collections::BTreeSet<_> = offsets.iter().map(|offset| offset / 1_000).collect();
+        assert!(distinct.len() > 5, "{offsets:?}");
     }
 
     #[test]
-    fn late_evaluations_are_counted_as_missed() {
+    fn counts_missed_evaluations() {
         let schedule = every_five_seconds();
         let due = next(&schedule, "g", 0);
-        let times = Timetable { schedule: &schedule, goal: "g", between: false };
+        let times = Timetable { schedule: &schedule, goal: "g", staggered: false };
         assert_eq!(times.missed(due.at, due.at + 4_999), 0);
         assert_eq!(times.missed(due.at, due.at + 15_000), 3);
     }
 
-    /// The second of its period in which a goal with this header is due, where `usual` is configured.
-    fn second(header: &str, usual: &str) -> Millis {
+    /// Returns the second within its period at which a goal with this header is due, given the
+    /// default schedule.
+    fn second(header: &str, default_schedule: &str) -> Millis {
         let text = format!("-- goal: g\n-- summary: G.\n-- subject: replica\n{header}\n--\nSELECT 1;\n");
-        let goal = Goal::parse(Path::new("g.sql"), &text, Engine::Sqlite).unwrap();
-        let usual = Schedule::from_str(usual).unwrap();
-        let times = Timetable::of(&goal, Some(&usual), &["verify"]).unwrap();
+        let goal = Goal::parse(Path::new("g.sql"), &text, SqlEngine::Sqlite).unwrap();
+        let default_schedule = Schedule::from_str(default_schedule).unwrap();
+        let times = Timetable::for_goal(&goal, Some(&default_schedule), &["verify"]).unwrap();
         let due = times.next(0);
         assert_eq!(times.next(due.at).at - due.at, due.period);
         (due.at - offset("g", due.period)) % due.period / 1_000
     }
 
     #[test]
-    fn upkeep_is_evaluated_between_the_others_unless_it_says_when() {
-        let (upkeep, own) = ("-- repair: verify", "-- repair: verify\n-- schedule: 0 */2 * * * *");
-        assert_eq!((second("-- repair: resync", DEFAULT), second(upkeep, DEFAULT)), (0, 60));
-        assert_eq!(second(own, DEFAULT), 0);
-        let others = ["*/5 * * * * *", "0 * * * * *", "0 0 * * * *"].map(|usual| second(upkeep, usual));
+    fn maintenance_goals_are_staggered_by_default() {
+        let (maintenance, own) = ("-- repair: verify", "-- repair: verify\n-- schedule: 0 */2 * * * *");
+        assert_eq!((second("-- repair: resync", DEFAULT_SCHEDULE), second(maintenance, DEFAULT_SCHEDULE)), (0, 60));
+        assert_eq!(second(own, DEFAULT_SCHEDULE), 0);
+        let others = ["*/5 * * * * *", "0 * * * * *", "0 0 * * * *"].map(|default_schedule| second(maintenance, default_schedule));
         assert_eq!(others, [0, 30, 60]);
     }
 
     #[test]
-    fn a_schedule_without_another_time_is_no_end() {
+    fn exhausted_schedule_stays_in_future() {
         let past = Schedule::from_str("0 0 0 1 1 * 2001").unwrap();
         assert!(next(&past, "g", 1_700_000_000_000).at > 1_700_000_000_000);
     }
 
     proptest! {
         #[test]
-        fn the_next_time_is_always_ahead_and_within_a_period(now in 0..4_000_000_000_000_i64, name in "[a-z-]{1,20}") {
+        fn next_run_is_within_one_period(now in 0..4_000_000_000_000_i64, name in "[a-z-]{1,20}") {
             let due = next(&every_five_seconds(), &name, now);
             prop_assert!(due.at > now && due.at <= now + 5_000 && due.period == 5_000);
-            let due = Timetable { schedule: &default().unwrap(), goal: &name, between: true }.next(now);
+            let due = Timetable { schedule: &default().unwrap(), goal: &name, staggered: true }.next(now);
             prop_assert!(due.at > now && due.at <= now + 120_000 && due.period == 120_000);
         }
     }

@@ -1,20 +1,19 @@
-//! Evaluating: one read-only session per evaluation, on either engine, with bounds of time and rows.
+//! Evaluates goals in read-only sessions on either engine, with time and row limits.
 //!
-//! A session shares no connection with the rest of the program, lives for one question
-//! and is closed after it; only [`Rechecks`] asks one goal several in a row. It promises
-//! that nothing is changed, that it ends soon after the goal's timeout, and that no more
-//! rows than `max-rows` are kept. Texts that were read at run time are handed to an engine
-//! here and nowhere else.
+//! Sessions share no connection with the rest of the process. A session normally serves one query,
+//! although [`RecheckBatcher`] runs several for the same goal. A session changes nothing, ends soon
+//! after the goal's timeout and keeps at most `max-rows` rows. This is the only module that sends
+//! SQL loaded at run time to a database.
 
 use super::Goal;
 use super::contract::{self, Column};
 use super::file::Population;
-use super::sql::Query;
+use super::sql::GoalQuery;
 use super::sqlstate::{self, CANCELLED, DATATYPE, PARAMETER};
-use super::text::FileError;
-use super::value::Value;
+use super::diagnostic::GoalFileError;
+use super::value::ParamValue;
 use crate::model::Millis;
-use crate::model::finding::{Exception, Subject};
+use crate::model::finding::{Violation, Subject};
 use crate::model::goal::SubjectKind;
 use crate::model::id::{FileserverId, RepositoryId};
 use std::future::Future;
@@ -26,138 +25,142 @@ pub mod plan;
 mod postgres;
 mod rechecks;
 mod rows;
-mod source;
+mod evaluator;
 mod sqlite;
 
-pub use rechecks::Rechecks;
-use rows::{Sending, Taker};
-use source::Place;
-pub use source::{Names, Source};
+pub use rechecks::RecheckBatcher;
+use rows::{RowBatcher, RowSink};
+use evaluator::GoalDatabase;
+pub use evaluator::{RepositoryResolver, GoalEvaluator};
 
-/// Share of a goal's timeout, in hundredths, in which rows past `max-rows` are still read: what is left is for the
-/// merge of those that came.
-const COUNTING: u32 = 75;
-/// How long after a goal's timeout the engine's own end of it is waited for.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// Longest opening of a session: a database that does not answer holds nobody else up.
-const OPENING: Duration = Duration::from_secs(5);
-/// Longest preparation of a query; it runs on no rows.
+/// Percentage of a goal's timeout during which rows beyond `max-rows` are still read. The remainder
+/// is reserved for merging.
+const COUNTING_TIME_PERCENT: u32 = 75;
+/// Extra time after a goal's timeout for the engine to cancel the query itself.
+const TIMEOUT_GRACE: Duration = Duration::from_secs(2);
+/// Timeout for opening a session, so that an unresponsive database does not block other work.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for preparing a query, which reads no rows.
 const CHECK_TIMEOUT: Millis = 10_000;
-/// Longest recheck of one subject.
+/// Timeout for rechecking one subject.
 const RECHECK_TIMEOUT: Millis = 5_000;
 
-/// Why an evaluation did not finish, or a goal cannot run.
+/// The reason an evaluation failed or a goal cannot run.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub struct Problem {
-    /// `goals/x.sql:7:12: column "rack" does not exist (42703); did you mean "rack_id"?`
+pub struct GoalError {
+    /// User-facing message, such as `goals/x.sql:7:12: column "rack" does not exist (42703); did
+    /// you mean "rack_id"?`.
     pub message: String,
-    /// Whether the text is at fault (as against the time it took, or the engine being away).
-    pub text: bool,
-    /// Whether it took longer than it may.
-    pub late: bool,
+    /// Whether the goal's definition is at fault, as opposed to a timeout or an unavailable
+    /// database.
+    pub is_definition_error: bool,
+    /// Whether the query timed out.
+    pub timed_out: bool,
 }
 
-/// How an evaluation that finished ended.
+/// Summary of a completed evaluation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Evaluated {
-    /// The moment that `:now` was bound to, by the database's clock.
+pub struct EvaluationSummary {
+    /// The database timestamp that `:now` was bound to.
     pub now: Millis,
-    /// Rows sent.
+    /// Number of rows sent.
     pub rows: u64,
-    /// Whether there were more than were sent.
-    pub more: bool,
-    /// How many were looked at, where the goal says what that is.
+    /// Whether the result had more rows than were sent.
+    pub truncated: bool,
+    /// Number of subjects covered, if the goal defines a population.
     pub population: Option<i64>,
 }
 
-impl Problem {
-    fn text(message: String) -> Self {
-        Self { message, text: true, late: false }
+impl GoalError {
+    fn definition(message: String) -> Self {
+        Self { message, is_definition_error: true, timed_out: false }
     }
 
-    fn away(message: String) -> Self {
-        Self { message, text: false, late: false }
+    fn unavailable(message: String) -> Self {
+        Self { message, is_definition_error: false, timed_out: false }
     }
 
-    /// Of a query that took longer than it may: all of it is at fault, if anything of it is.
-    fn timeout(goal: &Goal, within: Millis) -> Self {
-        let hint = match within {
-            _ if within == goal.timeout => {
-                "read less, by a narrower WHERE, or give it more time by `-- timeout:`"
+    /// Builds a timeout error, positioned at the start of the query.
+    fn timeout(goal: &Goal, limit: Millis) -> Self {
+        let hint = match limit {
+            _ if limit == goal.timeout => {
+                "narrow the WHERE clause, or raise `-- timeout:`"
             }
-            // Bounds of their own, which the goal's does not raise.
-            RECHECK_TIMEOUT => "a `-- recheck:` that begins with the subject finds it by an index",
-            _ => "none of it ran yet: the database is slow, or somebody holds a table",
+            // These are fixed limits that the goal's timeout does not raise.
+            RECHECK_TIMEOUT => "add a `-- recheck:` that finds the subject by index",
+            _ => "the query did not start: the database is slow or a table is locked",
         };
-        let message = sqlstate::said(&format!("timed out after {}", seconds(within)), CANCELLED, hint);
-        Self { late: true, ..Self::away(goal.at(goal.query.file_offset(0), message)) }
+        let message = sqlstate::said(&format!("timed out after {}", seconds(limit)), CANCELLED, hint);
+        Self { timed_out: true, ..Self::unavailable(goal.format_error(goal.query.file_offset(0), message)) }
     }
 }
 
-impl From<FileError> for Problem {
-    fn from(error: FileError) -> Self {
-        Self::text(error.to_string())
+impl From<GoalFileError> for GoalError {
+    fn from(error: GoalFileError) -> Self {
+        Self::definition(error.to_string())
     }
 }
 
-impl Source {
-    /// Prepares the query on the real engine and checks its columns; runs nothing of it on rows.
+impl GoalEvaluator {
+    /// Prepares the query on the database and checks its columns, without executing it.
     ///
     /// # Errors
-    /// Naming file, line and column.
-    pub async fn check(&self, goal: &Goal) -> Result<(), Problem> {
-        // Whether there is such a database comes before what it could not be asked for.
-        let place = self.place(goal)?;
-        placeable(goal)?;
-        let trace = postgres::Trace::default();
-        let asking = async {
-            match place {
-                Place::Sqlite(door) => sqlite::check(door, goal).await,
-                Place::Postgres(door) => postgres::check(door, goal, &trace).await,
+    /// Returns the file, line and column of the error.
+    pub async fn check(&self, goal: &Goal) -> Result<(), GoalError> {
+        // Report an unknown database before any features that it does not support.
+        let database = self.database(goal)?;
+        check_external_options(goal)?;
+        let backend = postgres::BackendHandle::default();
+        let query = async {
+            match database {
+                GoalDatabase::Sqlite(connector) => sqlite::check(connector, goal).await,
+                GoalDatabase::Postgres(connector) => postgres::check(connector, goal, &backend).await,
             }
         };
-        let columns = within(goal, place, CHECK_TIMEOUT, &trace, asking).await?;
-        checked(goal, &columns)
+        let columns = with_timeout(goal, database, CHECK_TIMEOUT, &backend, query).await?;
+        check_columns(goal, &columns)
     }
 
-    /// Evaluates, sending rows in batches; the channel's bound is the memory's. Rows that were sent before an
-    /// error are the receiver's to throw away. A subject that comes twice is the merge's to refuse.
+    /// Evaluates a goal and sends its rows in batches. The channel's capacity limits memory use.
+    /// After an error, the receiver must discard the rows already sent. Duplicate subjects are left
+    /// for the merge to reject.
     ///
     /// # Errors
-    /// When it did not finish: the goal is unknown.
+    /// Fails if the evaluation does not complete, which makes the goal unknown.
     pub async fn evaluate(
         &self,
         goal: &Goal,
-        rows: mpsc::Sender<Vec<Exception>>,
-    ) -> Result<Evaluated, Problem> {
+        rows: mpsc::Sender<Vec<Violation>>,
+    ) -> Result<EvaluationSummary, GoalError> {
         self.evaluate_at(goal, None, rows).await
     }
 
-    /// Evaluates, and sends also the rows past `max-rows`, so that the receiver can count them and tell which of them
-    /// it knows; `more` says that they were too many to be read within three quarters of the goal's timeout.
+    /// Evaluates a goal and also sends rows beyond `max-rows`, so that the receiver can count them
+    /// and match known findings. The result is truncated if they cannot be read within three
+    /// quarters of the goal's timeout.
     ///
     /// # Errors
-    /// When it did not finish: the goal is unknown.
+    /// Fails if the evaluation does not complete, which makes the goal unknown.
     pub async fn evaluate_all(
         &self,
         goal: &Goal,
-        rows: mpsc::Sender<Vec<Exception>>,
-    ) -> Result<Evaluated, Problem> {
-        let counting = duration(goal.timeout) * COUNTING / 100;
+        rows: mpsc::Sender<Vec<Violation>>,
+    ) -> Result<EvaluationSummary, GoalError> {
+        let counting = duration(goal.timeout) * COUNTING_TIME_PERCENT / 100;
         self.send(goal, None, rows, Instant::now().checked_add(counting)).await
     }
 
-    /// The same with `:now` given, for fixtures; none: the database's clock.
+    /// Evaluates a goal with a given `:now`, as fixtures need. `None` uses the database's clock.
     ///
     /// # Errors
-    /// When it did not finish.
+    /// Fails if the evaluation does not complete.
     pub async fn evaluate_at(
         &self,
         goal: &Goal,
         now: Option<Millis>,
-        rows: mpsc::Sender<Vec<Exception>>,
-    ) -> Result<Evaluated, Problem> {
+        rows: mpsc::Sender<Vec<Violation>>,
+    ) -> Result<EvaluationSummary, GoalError> {
         self.send(goal, now, rows, None).await
     }
 
@@ -165,28 +168,28 @@ impl Source {
         &self,
         goal: &Goal,
         now: Option<Millis>,
-        rows: mpsc::Sender<Vec<Exception>>,
-        beyond: Option<Instant>,
-    ) -> Result<Evaluated, Problem> {
-        let place = self.place(goal)?;
-        let trace = postgres::Trace::default();
-        let asking = async {
-            let taker = Taker { to: rows, names: self.names.clone(), beyond };
-            match place {
-                Place::Sqlite(door) => sqlite::evaluate(door, goal, now, taker).await,
-                Place::Postgres(door) => postgres::evaluate(door, goal, now, taker, &trace).await,
+        rows: mpsc::Sender<Vec<Violation>>,
+        overflow_deadline: Option<Instant>,
+    ) -> Result<EvaluationSummary, GoalError> {
+        let database = self.database(goal)?;
+        let backend = postgres::BackendHandle::default();
+        let query = async {
+            let sink = RowSink { sender: rows, names: self.names.clone(), overflow_deadline };
+            match database {
+                GoalDatabase::Sqlite(connector) => sqlite::evaluate(connector, goal, now, sink).await,
+                GoalDatabase::Postgres(connector) => postgres::evaluate(connector, goal, now, sink, &backend).await,
             }
         };
-        within(goal, place, goal.timeout, &trace, asking).await
+        with_timeout(goal, database, goal.timeout, &backend, query).await
     }
 
-    /// Evaluates and keeps the first rows, for people who look at what a goal returns.
+    /// Evaluates a goal and returns at most `limit` rows for display.
     ///
     /// # Errors
-    /// When it did not finish.
-    pub async fn collect(&self, goal: &Goal, most: u64) -> Result<(Vec<Exception>, Evaluated), Problem> {
-        let bounded = Goal { max_rows: goal.max_rows.min(most), ..goal.clone() };
-        let (sender, mut receiver) = mpsc::channel::<Vec<Exception>>(1);
+    /// Fails if the evaluation does not complete.
+    pub async fn collect(&self, goal: &Goal, limit: u64) -> Result<(Vec<Violation>, EvaluationSummary), GoalError> {
+        let bounded = Goal { max_rows: goal.max_rows.min(limit), ..goal.clone() };
+        let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(1);
         let keep = async {
             let mut all = Vec::new();
             while let Some(mut batch) = receiver.recv().await {
@@ -198,81 +201,82 @@ impl Source {
         Ok((rows, evaluated?))
     }
 
-    /// Asks again for one subject.
+    /// Returns whether the goal still reports a subject.
     ///
     /// # Errors
-    /// When it could not be asked: the finding is taken to hold.
-    pub async fn recheck(&self, goal: &Goal, subject: &Subject) -> Result<bool, Problem> {
+    /// Fails if the query fails. The finding is then assumed to still apply.
+    pub async fn recheck(&self, goal: &Goal, subject: &Subject) -> Result<bool, GoalError> {
         self.recheck_at(goal, subject, None).await
     }
 
-    /// The same with `:now` given, for fixtures; none: the database's clock.
+    /// Rechecks a subject with a given `:now`, as fixtures need. `None` uses the database's clock.
     ///
     /// # Errors
-    /// When it could not be asked.
+    /// Fails if the query fails.
     pub async fn recheck_at(
         &self,
         goal: &Goal,
         subject: &Subject,
         now: Option<Millis>,
-    ) -> Result<bool, Problem> {
+    ) -> Result<bool, GoalError> {
         let timeout = goal.timeout.min(RECHECK_TIMEOUT);
-        let place = self.place(goal)?;
-        let Some(subject) = self.known_as(goal, subject).await? else { return Ok(false) };
-        let trace = postgres::Trace::default();
-        let asking = async {
-            match place {
-                Place::Sqlite(door) => {
-                    let alone = std::slice::from_ref(&subject);
-                    Ok(sqlite::recheck(door, goal, alone, now, timeout).await?.contains(&true))
+        let database = self.database(goal)?;
+        let Some(subject) = self.resolve_subject(goal, subject).await? else { return Ok(false) };
+        let backend = postgres::BackendHandle::default();
+        let query = async {
+            match database {
+                GoalDatabase::Sqlite(connector) => {
+                    let single = std::slice::from_ref(&subject);
+                    Ok(sqlite::recheck(connector, goal, single, now, timeout).await?.contains(&true))
                 }
-                Place::Postgres(door) => postgres::recheck(door, goal, &subject, now, timeout, &trace).await,
+                GoalDatabase::Postgres(connector) => postgres::recheck(connector, goal, &subject, now, timeout, &backend).await,
             }
         };
-        within(goal, place, timeout, &trace, asking).await
+        with_timeout(goal, database, timeout, &backend, query).await
     }
 
-    /// A subject as the goal's database knows it: a repository by its name where the goal names them. None: the
-    /// fleet has no such repository any more.
-    async fn known_as(&self, goal: &Goal, subject: &Subject) -> Result<Option<Subject>, Problem> {
+    /// Converts a subject to the form that the goal's database uses, which may be a repository
+    /// name. Returns `None` if the repository no longer exists.
+    async fn resolve_subject(&self, goal: &Goal, subject: &Subject) -> Result<Option<Subject>, GoalError> {
         let (true, Subject::Repository(id), Some(names)) = (goal.is_by_name(), subject, &self.names) else {
             return Ok(Some(subject.clone()));
         };
         let name = names.name(*id).await;
-        let name = name.map_err(|why| Problem::away(format!("{}: {why}", goal.path.display())))?;
+        let name = name.map_err(|reason| GoalError::unavailable(format!("{}: {reason}", goal.path.display())))?;
         Ok(name.map(Subject::Key))
     }
 }
 
-/// The last bound: an engine that does not even answer that it timed out.
-async fn within<T>(
+/// Applies a client-side timeout, in case the engine does not even report its own.
+async fn with_timeout<T>(
     goal: &Goal,
-    place: &Place,
+    database: &GoalDatabase,
     timeout: Millis,
-    trace: &postgres::Trace,
-    asking: impl Future<Output = Result<T, Problem>>,
-) -> Result<T, Problem> {
-    let ended = tokio::time::timeout(duration(timeout) + PATIENCE, asking).await;
-    if let (Err(_), Place::Postgres(door)) = (&ended, place) {
-        // The goal may have turned its own limits off: its session is ended from outside.
-        door.end(trace).await;
+    backend: &postgres::BackendHandle,
+    query: impl Future<Output = Result<T, GoalError>>,
+) -> Result<T, GoalError> {
+    let result = tokio::time::timeout(duration(timeout) + TIMEOUT_GRACE, query).await;
+    if let (Err(_), GoalDatabase::Postgres(connector)) = (&result, database) {
+        // The goal may have disabled its own limits, so terminate its session from another
+        // connection.
+        connector.terminate(backend).await;
     }
-    ended.unwrap_or_else(|_| Err(Problem::timeout(goal, timeout)))
+    result.unwrap_or_else(|_| Err(GoalError::timeout(goal, timeout)))
 }
 
-/// What only the fleet's database has, a goal over another one cannot ask for.
-fn placeable(goal: &Goal) -> Result<(), Problem> {
-    let wrong = |key: &str, why: &str| {
+/// Rejects fleet-only header options in a goal on an external database.
+fn check_external_options(goal: &Goal) -> Result<(), GoalError> {
+    let error = |key: &str, reason: &str| {
         let at = goal.text.find(key).unwrap_or(0);
-        Err(Problem::text(goal.at(at, format!("{key} {why}"))))
+        Err(GoalError::definition(goal.format_error(at, format!("{key} {reason}"))))
     };
     match &goal.population {
-        _ if goal.asks_fleet() => Ok(()),
+        _ if goal.uses_fleet_database() => Ok(()),
         Some(Population::Counter(_)) => {
-            wrong("population:", "counts the fleet, and this goal asks another database: write a query")
+            error("population:", "counters exist only in the fleet database, but this goal uses another: write a query")
         }
-        _ if goal.suspects => {
-            wrong("scope:", "suspects is a table of the fleet, and this goal asks another database")
+        _ if goal.candidates_only => {
+            error("scope:", "suspects exists only in the fleet database, but this goal uses another")
         }
         _ => Ok(()),
     }
@@ -286,29 +290,30 @@ fn seconds(millis: Millis) -> String {
     if millis % 1_000 == 0 { format!("{}s", millis / 1_000) } else { format!("{millis}ms") }
 }
 
-/// The columns against the contract, with the place of the one that is wrong.
-fn checked(goal: &Goal, columns: &[Column]) -> Result<(), Problem> {
+/// Checks columns against the contract and locates any error in the file.
+fn check_columns(goal: &Goal, columns: &[Column]) -> Result<(), GoalError> {
     let subject = subject_columns(goal);
     contract::check_subject(goal.subject, subject, columns).map_err(|(message, word)| {
-        let place = word.and_then(|word| explain::find_word(&goal.query.text, &word));
-        Problem::text(goal.at(goal.query.file_offset(place.unwrap_or(0)), message))
+        let offset = word.and_then(|word| explain::find_word(&goal.query.text, &word));
+        GoalError::definition(goal.format_error(goal.query.file_offset(offset.unwrap_or(0)), message))
     })
 }
 
-/// The one place where text that was read at run time becomes SQL. It was admitted by [`super::sql::admit`].
-#[allow(clippy::disallowed_types, reason = "the room that this type belongs to")]
-fn run_time(text: String) -> sqlx::SqlStr {
+/// The only place where text loaded at run time becomes SQL. The text was validated by
+/// [`super::sql::admit`].
+#[allow(clippy::disallowed_types, reason = "this function is the designated place for dynamic SQL")]
+fn dynamic_sql(text: String) -> sqlx::SqlStr {
     use sqlx::SqlSafeStr as _;
     sqlx::AssertSqlSafe(text).into_sql_str()
 }
 
-/// The columns that name a goal's subject.
+/// Returns the columns that identify a goal's subject.
 fn subject_columns(goal: &Goal) -> &'static [&'static str] {
-    if goal.is_by_name() { &contract::BY_NAME } else { contract::subject_columns(goal.subject) }
+    if goal.is_by_name() { &contract::BY_NAME_COLUMNS } else { contract::subject_columns(goal.subject) }
 }
 
-/// All queries of a goal: its own first.
-fn queries(goal: &Goal) -> impl Iterator<Item = &Query> {
+/// Returns all queries of a goal, the main one first.
+fn queries(goal: &Goal) -> impl Iterator<Item = &GoalQuery> {
     let population = match &goal.population {
         Some(Population::Query(query)) => Some(query),
         _ => None,
@@ -316,49 +321,49 @@ fn queries(goal: &Goal) -> impl Iterator<Item = &Query> {
     std::iter::once(&goal.query).chain(&goal.recheck).chain(population)
 }
 
-/// Says of a population's query that it does not count.
-fn no_count(goal: &Goal, query: &Query) -> Problem {
-    let what = "population: the query returns no whole number";
-    let hint = "write one that counts, such as SELECT count(*) FROM racks";
-    Problem::text(goal.at(query.file_offset(0), sqlstate::said(what, DATATYPE, hint)))
+/// Returns the error for a population query that does not return a count.
+fn invalid_population(goal: &Goal, query: &GoalQuery) -> GoalError {
+    let message = "population: the query does not return an integer";
+    let hint = "use a count, such as SELECT count(*) FROM racks";
+    GoalError::definition(goal.format_error(query.file_offset(0), sqlstate::said(message, DATATYPE, hint)))
 }
 
-/// What a query's placeholders are bound to, in their order.
+/// Returns the values for a query's placeholders, in order.
 fn bindings(
     goal: &Goal,
-    query: &Query,
+    query: &GoalQuery,
     now: Millis,
     subject: Option<&Subject>,
-) -> Result<Vec<Value>, Problem> {
+) -> Result<Vec<ParamValue>, GoalError> {
     query
         .names
         .iter()
         .map(|name| {
-            let value = goal.params.get(name).cloned().or_else(|| named(name, now, subject));
-            value.ok_or_else(|| Problem::text(goal.at(query.file_offset(0), unnamed(goal.subject, name))))
+            let value = goal.params.get(name).cloned().or_else(|| builtin_param(name, now, subject));
+            value.ok_or_else(|| GoalError::definition(goal.format_error(query.file_offset(0), unavailable_param_message(goal.subject, name))))
         })
         .collect()
 }
 
-fn unnamed(kind: SubjectKind, name: &str) -> String {
-    let what = format!("parameter :{name} does not belong to a {kind}");
-    sqlstate::said(&what, PARAMETER, "a replica has :repository_id and :fileserver_id")
+fn unavailable_param_message(kind: SubjectKind, name: &str) -> String {
+    let message = format!("parameter :{name} is not available for a {kind}");
+    sqlstate::said(&message, PARAMETER, "a replica has :repository_id and :fileserver_id")
 }
 
-fn named(name: &str, now: Millis, subject: Option<&Subject>) -> Option<Value> {
+fn builtin_param(name: &str, now: Millis, subject: Option<&Subject>) -> Option<ParamValue> {
     Some(match (name, subject?) {
-        ("now", _) => Value::Integer(now),
-        ("repository_id", subject) => Value::Integer(subject.repository()?.0),
-        ("fileserver_id", subject) => Value::Integer(subject.fileserver()?.0),
-        ("key" | "subject" | "repository_name", Subject::Key(key)) => Value::Text(key.clone()),
-        ("subject", Subject::Repository(id)) => Value::Integer(id.0),
-        ("subject", Subject::Fileserver(id)) => Value::Integer(id.0),
+        ("now", _) => ParamValue::Integer(now),
+        ("repository_id", subject) => ParamValue::Integer(subject.repository()?.0),
+        ("fileserver_id", subject) => ParamValue::Integer(subject.fileserver()?.0),
+        ("key" | "subject" | "repository_name", Subject::Key(key)) => ParamValue::Text(key.clone()),
+        ("subject", Subject::Repository(id)) => ParamValue::Integer(id.0),
+        ("subject", Subject::Fileserver(id)) => ParamValue::Integer(id.0),
         _ => return None,
     })
 }
 
-/// Some subject of a kind, to prepare queries with.
-fn sample(goal: &Goal) -> Subject {
+/// Returns a dummy subject of the goal's kind, for preparing queries.
+fn dummy_subject(goal: &Goal) -> Subject {
     match goal.subject {
         SubjectKind::Repository if goal.is_by_name() => Subject::Key(String::new()),
         SubjectKind::Repository => Subject::Repository(RepositoryId(0)),
@@ -368,8 +373,9 @@ fn sample(goal: &Goal) -> Subject {
     }
 }
 
-/// The query for one subject: the goal's own recheck, or the goal narrowed; and how many bytes stand before the goal's
-/// text. `placeholder` writes the one of a number, where it may stand for the subject.
+/// Builds the query for one subject: the goal's own recheck, or the main query with a filter. Also
+/// returns the length of the prefix before the goal's text. `placeholder` renders a placeholder
+/// from its number.
 fn recheck_text(goal: &Goal, placeholder: impl Fn(usize) -> String) -> (String, usize) {
     if let Some(query) = &goal.recheck {
         return (query.with_placeholders(placeholder), 0);
@@ -381,39 +387,39 @@ fn recheck_text(goal: &Goal, placeholder: impl Fn(usize) -> String) -> (String, 
     (format!("{head}{}\n) AS g WHERE {} LIMIT 1", goal.query.text, narrowed.join(" AND ")), head.len())
 }
 
-/// A placeholder as engines read it.
-fn plain(number: usize) -> String {
+/// Renders a standard `$n` placeholder.
+fn numbered_placeholder(number: usize) -> String {
     format!("${number}")
 }
 
-/// What the placeholders of [`recheck_text`] are bound to, in their order.
-fn recheck_values(goal: &Goal, subject: &Subject, now: Millis) -> Result<Vec<Value>, Problem> {
+/// Returns the values for the placeholders of [`recheck_text`], in order.
+fn recheck_values(goal: &Goal, subject: &Subject, now: Millis) -> Result<Vec<ParamValue>, GoalError> {
     if let Some(query) = &goal.recheck {
         return bindings(goal, query, now, Some(subject));
     }
     let mut values = bindings(goal, &goal.query, now, Some(subject))?;
-    values.extend(subject_columns(goal).iter().filter_map(|column| named(column, now, Some(subject))));
+    values.extend(subject_columns(goal).iter().filter_map(|column| builtin_param(column, now, Some(subject))));
     Ok(values)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::Engine;
+    use crate::goal::SqlEngine;
     use std::path::Path;
 
     #[test]
-    fn more_time_is_advised_only_where_a_goal_can_have_it() {
+    fn timeout_hint_matches_expired_limit() {
         let text = "-- goal: x\n-- summary: X.\n-- subject: key\n-- timeout: 1m\n--\nSELECT 'a' AS key;\n";
-        let goal = Goal::parse(Path::new("x.sql"), text, Engine::Sqlite).unwrap();
-        for (within, hint) in [
-            (goal.timeout, "or give it more time by `-- timeout:`"),
-            (RECHECK_TIMEOUT, "a `-- recheck:` that begins with the subject finds it by an index"),
-            (CHECK_TIMEOUT, "the database is slow, or somebody holds a table"),
+        let goal = Goal::parse(Path::new("x.sql"), text, SqlEngine::Sqlite).unwrap();
+        for (limit, hint) in [
+            (goal.timeout, "or raise `-- timeout:`"),
+            (RECHECK_TIMEOUT, "add a `-- recheck:` that finds the subject by index"),
+            (CHECK_TIMEOUT, "the database is slow or a table is locked"),
         ] {
-            let Problem { message, text, late } = Problem::timeout(&goal, within);
+            let GoalError { message, is_definition_error: text, timed_out } = GoalError::timeout(&goal, limit);
             assert!(message.starts_with("x.sql:6:1: timed out after "), "{message}");
-            assert!(message.ends_with(hint) && late && !text, "{message}");
+            assert!(message.ends_with(hint) && timed_out && !text, "{message}");
         }
     }
 }

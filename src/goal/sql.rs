@@ -1,260 +1,267 @@
-//! Admits one reading statement, and puts bound values in the place of names.
+//! Validates that a goal is a single read-only statement and replaces named parameters with
+//! placeholders.
 //!
-//! What comes out is a [`Query`]: text with `$1`, `$2`, …, what each is bound to, and
-//! the way back from an engine's position to the file's. It promises exactly one
-//! statement, a SELECT or a WITH that ends in a SELECT, with balanced parentheses, so
-//! that it may be put into parentheses as a whole. It does not know tables or columns:
-//! the real engine's PREPARE judges those.
+//! The resulting [`GoalQuery`] has text with `$1`, `$2` and so on, the parameter behind each
+//! placeholder, and a map from engine positions back to the file. It is exactly one `SELECT`, or a
+//! `WITH` that ends in one, with balanced parentheses, so it is safe to wrap as a subquery. Tables
+//! and columns are checked later, when the engine prepares it.
 
-use super::Engine;
+use super::SqlEngine;
 use super::functions;
 use super::sqlstate::{FORBIDDEN, PARAMETER, READ_ONLY, SYNTAX};
-use super::text::{At, nearest};
-use super::token::{Kind, Token, tokens};
+use super::diagnostic::{Diagnostic, nearest};
+use super::token::{TokenKind, Token, tokenize};
 
-/// One admitted statement.
+/// A validated statement.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Query {
-    /// What the engine gets, without a semicolon.
+pub struct GoalQuery {
+    /// The SQL sent to the engine, without a semicolon.
     pub text: String,
-    /// The names that `$1`, `$2`, … stand for, in this order, each once.
+    /// Distinct parameter names for `$1`, `$2` and so on, in that order.
     pub names: Vec<String>,
-    /// The bare and quoted names in it, for suggestions.
+    /// The bare and quoted identifiers in the query, for suggestions.
     pub words: Vec<String>,
-    pieces: Vec<Piece>,
-    /// Where each placeholder stands in the text, and its number.
+    spans: Vec<SourceSpan>,
+    /// Byte range and number of each placeholder in the text.
     placeholders: Vec<(std::ops::Range<usize>, usize)>,
 }
 
-/// A run of the query's text and where it stands in the file.
+/// Maps a span of the query text to its offset in the file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-struct Piece {
+struct SourceSpan {
     at: usize,
     file: usize,
     len: usize,
 }
 
-impl Query {
-    /// The offset in the file of an offset in [`Query::text`], both in bytes.
+impl GoalQuery {
+    /// Converts a byte offset in [`GoalQuery::text`] to a byte offset in the file.
     #[must_use]
     pub fn file_offset(&self, at: usize) -> usize {
-        let after = self.pieces.partition_point(|piece| piece.at <= at);
-        let piece = after.checked_sub(1).and_then(|index| self.pieces.get(index));
-        piece.map_or(0, |piece| piece.file + (at - piece.at).min(piece.len))
+        let after = self.spans.partition_point(|span| span.at <= at);
+        let span = after.checked_sub(1).and_then(|index| self.spans.get(index));
+        span.map_or(0, |span| span.file + (at - span.at).min(span.len))
     }
 
-    /// The offset in the file of the `n`th character (from 1) of [`Query::text`], as PostgreSQL counts.
+    /// Converts a 1-based character position in [`GoalQuery::text`], as PostgreSQL reports it, to a
+    /// byte offset in the file.
     #[must_use]
     pub fn file_offset_of_char(&self, n: usize) -> usize {
         let at = self.text.char_indices().nth(n.saturating_sub(1)).map_or(self.text.len(), |(at, _)| at);
         self.file_offset(at)
     }
 
-    /// [`Query::text`] with something else for each placeholder, by its number from 1. Strings and comments stay.
+    /// Returns [`GoalQuery::text`] with each placeholder rendered from its 1-based number. Strings
+    /// and comments are unchanged.
     #[must_use]
-    pub fn with_placeholders(&self, instead: impl Fn(usize) -> String) -> String {
+    pub fn with_placeholders(&self, render: impl Fn(usize) -> String) -> String {
         let mut text = self.text.clone();
-        for (place, number) in self.placeholders.iter().rev() {
-            text.replace_range(place.clone(), &format!(" {} ", instead(*number)));
+        for (range, number) in self.placeholders.iter().rev() {
+            text.replace_range(range.clone(), &format!(" {} ", render(*number)));
         }
         text
     }
 }
 
-/// Admits the statement that begins at an offset of a file's text. `known` are the names that may be bound.
+/// Validates the statement that starts at offset `from` of a file. `known` lists the allowed
+/// parameter names.
 ///
 /// # Errors
-/// Saying where and why it is not admitted.
-pub fn admit(source: &str, from: usize, engine: Engine, known: &[String]) -> Result<Query, At> {
-    let mut all = tokens(source, from, engine).map_err(|at| no_query(source, from, engine, at))?;
+/// Returns the position and reason if the statement is not allowed.
+pub fn parse_query(source: &str, from: usize, engine: SqlEngine, known: &[String]) -> Result<GoalQuery, Diagnostic> {
+    let mut all = tokenize(source, from, engine).map_err(|at| refine_token_error(source, from, engine, at))?;
     if all.last().is_some_and(|last| last.is_symbol(source, ";")) {
         all.pop();
     }
     let Some(first) = all.first() else {
-        return Err(At::refused(source.len(), "there is no query", SYNTAX, EXCEPTIONS));
+        return Err(Diagnostic::with_code(source.len(), "there is no query", SYNTAX, SELECT_HINT));
     };
-    one_statement(source, &all)?;
-    balanced(source, &all)?;
+    check_single_statement(source, &all)?;
+    check_parentheses(source, &all)?;
     if first.is(source, "with") {
-        reading_with(source, &all)?;
+        check_with_statement(source, &all)?;
     } else if !first.is(source, "select") {
-        return Err(begun(source, first, all.get(1)));
+        return Err(not_a_select_error(source, first, all.get(1)));
     }
     for (index, token) in all.iter().enumerate() {
-        refuse_token(source, &all, index, token)?;
+        check_token(source, &all, index, token)?;
     }
     bind(source, &all, engine, known)
 }
 
-/// What to do where there is no SELECT.
-const EXCEPTIONS: &str = "write a SELECT that returns what is wrong";
-/// What to do where something would be written.
-const MENDS: &str = "return what is wrong by a SELECT, and let a repair mend it";
+/// Hint for a statement that is not a `SELECT`.
+const SELECT_HINT: &str = "write a SELECT that returns the violations";
+/// Hint for a statement that writes.
+const READ_ONLY_HINT: &str = "return the violations with a SELECT and let a repair fix them";
 
-/// Statements that are no SELECT, and are not mistaken for prose: what changes rows is among [`WRITES`].
-const VERBS: [&str; 6] = ["pragma", "values", "explain", "attach", "set", "begin"];
-/// Those that change something else than rows.
-const CHANGES: [&str; 6] = ["create", "drop", "alter", "truncate", "copy", "vacuum"];
+/// Statement keywords that must not be mistaken for prose. Those that modify rows are in
+/// [`DML_STATEMENTS`].
+const OTHER_STATEMENTS: [&str; 6] = ["pragma", "values", "explain", "attach", "set", "begin"];
+/// Statement keywords that modify something other than rows.
+const DDL_STATEMENTS: [&str; 6] = ["create", "drop", "alter", "truncate", "copy", "vacuum"];
 
-/// What to say of a text that begins with no SELECT: the word, and what is probably to be done.
-fn begun(source: &str, first: &Token, next: Option<&Token>) -> At {
+/// Builds the error for text that does not start with `SELECT`, with the most likely fix.
+fn not_a_select_error(source: &str, first: &Token, next: Option<&Token>) -> Diagnostic {
     let word = first.text(source);
     let line = source.get(first.start..).unwrap_or_default().lines().next().unwrap_or_default().trim();
     if next.is_some_and(|next| next.start == first.end && next.text(source).starts_with(':')) {
-        return At::refused(first.start, "this line lacks its `--`", SYNTAX, &format!("write `-- {line}`"));
+        return Diagnostic::with_code(first.start, "this line is missing `--`", SYNTAX, &format!("write `-- {line}`"));
     }
     let upper = word.to_uppercase();
     let near =
         ["SELECT", "WITH"].into_iter().find(|verb| strsim::osa_distance(&upper, verb) <= verb.len() / 3);
     let (code, hint) = match near {
         Some(near) => (SYNTAX, format!("did you mean {near}?")),
-        None if is_any(word, &WRITES) || is_any(word, &CHANGES) => (READ_ONLY, MENDS.to_owned()),
-        None if is_any(word, &VERBS) => (SYNTAX, EXCEPTIONS.to_owned()),
-        None => (SYNTAX, "if it is prose, begin the line with `--`".to_owned()),
+        None if is_any(word, &DML_STATEMENTS) || is_any(word, &DDL_STATEMENTS) => (READ_ONLY, READ_ONLY_HINT.to_owned()),
+        None if is_any(word, &OTHER_STATEMENTS) => (SYNTAX, SELECT_HINT.to_owned()),
+        None => (SYNTAX, "if this is a comment, begin the line with `--`".to_owned()),
     };
-    let what = format!("a goal is one SELECT (or WITH … SELECT): it only reads, and \"{word}\" begins here");
-    At::refused(first.start, &what, code, &hint)
+    let message = format!("a goal must be one read-only SELECT (or WITH … SELECT), but it begins with \"{word}\"");
+    Diagnostic::with_code(first.start, &message, code, &hint)
 }
 
-/// An apostrophe in prose opens a string that does not end: what the text begins with is what is wrong.
-fn no_query(source: &str, from: usize, engine: Engine, at: At) -> At {
+/// Prefers the error about a bad first word, because an apostrophe in uncommented prose looks like
+/// an unterminated string.
+fn refine_token_error(source: &str, from: usize, engine: SqlEngine, at: Diagnostic) -> Diagnostic {
     let before =
-        source.get(..at.offset).and_then(|before| tokens(before, from, engine).ok()).unwrap_or_default();
+        source.get(..at.offset).and_then(|before| tokenize(before, from, engine).ok()).unwrap_or_default();
     match before.first() {
         Some(first) if !first.is(source, "select") && !first.is(source, "with") => {
-            begun(source, first, before.get(1))
+            not_a_select_error(source, first, before.get(1))
         }
         _ => at,
     }
 }
 
-/// A string without its quotes.
+/// Strips the quotes from a string literal.
 #[must_use]
 pub fn unquoted(text: &str) -> &str {
     text.strip_prefix('\'').and_then(|rest| rest.strip_suffix('\'')).unwrap_or(text)
 }
 
-/// Words that begin no statement, and go on with one.
-const GO_ON: [&str; 10] =
+/// Keywords that continue a statement and cannot start one.
+const CONTINUATION_KEYWORDS: [&str; 10] =
     ["where", "and", "or", "join", "left", "group", "having", "order", "limit", "union"];
 
-fn one_statement(source: &str, all: &[Token]) -> Result<(), At> {
+fn check_single_statement(source: &str, all: &[Token]) -> Result<(), Diagnostic> {
     match all
         .iter()
         .position(|token| token.is_symbol(source, ";"))
         .map(|end| all.get(end + 1).or(all.get(end)))
     {
-        Some(Some(token)) if GO_ON.iter().any(|word| token.is(source, word)) => {
-            let what = format!("the semicolon before {} ends the query", token.text(source).to_uppercase());
-            Err(At::refused(token.start, &what, SYNTAX, "remove it"))
+        Some(Some(token)) if CONTINUATION_KEYWORDS.iter().any(|word| token.is(source, word)) => {
+            let message = format!("the semicolon before {} ends the query", token.text(source).to_uppercase());
+            Err(Diagnostic::with_code(token.start, &message, SYNTAX, "remove it"))
         }
         Some(Some(token)) => {
-            let hint = "a goal is one SELECT: leave out the semicolon and what is behind it";
-            Err(At::refused(token.start, "a second statement begins here", SYNTAX, hint))
+            let hint = "a goal must be one SELECT: remove the semicolon and everything after it";
+            Err(Diagnostic::with_code(token.start, "a second statement begins here", SYNTAX, hint))
         }
         _ => Ok(()),
     }
 }
 
-fn balanced(source: &str, all: &[Token]) -> Result<(), At> {
+fn check_parentheses(source: &str, all: &[Token]) -> Result<(), Diagnostic> {
     let mut open = Vec::new();
-    for token in all.iter().filter(|token| token.kind == Kind::Symbol) {
+    for token in all.iter().filter(|token| token.kind == TokenKind::Symbol) {
         match token.text(source) {
             "(" => open.push(token.start),
             ")" if open.pop().is_none() => {
-                let hint = "remove it, or open one before it";
-                return Err(At::refused(token.start, "this parenthesis closes nothing", SYNTAX, hint));
+                let hint = "remove it, or add an opening one";
+                return Err(Diagnostic::with_code(token.start, "unmatched closing parenthesis", SYNTAX, hint));
             }
             _ => {}
         }
     }
-    let unclosed = |start| At::refused(start, "this parenthesis is not closed", SYNTAX, "close it with )");
+    let unclosed = |start| Diagnostic::with_code(start, "this parenthesis is not closed", SYNTAX, "close it with )");
     open.pop().map_or(Ok(()), |start| Err(unclosed(start)))
 }
 
-const WRITES: [&str; 5] = ["insert", "update", "delete", "merge", "replace"];
+const DML_STATEMENTS: [&str; 5] = ["insert", "update", "delete", "merge", "replace"];
 
-/// The first verb outside of parentheses is what a WITH does.
-fn reading_with(source: &str, all: &[Token]) -> Result<(), At> {
+/// Checks that a `WITH` ends in a `SELECT`. The first verb outside parentheses determines the
+/// statement type.
+fn check_with_statement(source: &str, all: &[Token]) -> Result<(), Diagnostic> {
     let mut depth = 0_usize;
     for token in all.iter().skip(1) {
         match token.text(source) {
-            "(" if token.kind == Kind::Symbol => depth += 1,
-            ")" if token.kind == Kind::Symbol => depth = depth.saturating_sub(1),
-            _ if depth > 0 || token.kind != Kind::Word => {}
+            "(" if token.kind == TokenKind::Symbol => depth += 1,
+            ")" if token.kind == TokenKind::Symbol => depth = depth.saturating_sub(1),
+            _ if depth > 0 || token.kind != TokenKind::Word => {}
             _ if token.is(source, "select") => return Ok(()),
-            word if is_any(word, &WRITES) => return Err(writing(source, token)),
+            word if is_any(word, &DML_STATEMENTS) => return Err(write_error(source, token)),
             word if is_any(word, &["values", "table"]) => {
-                let what = format!("{} is refused: a goal is one SELECT", word.to_uppercase());
-                return Err(At::refused(token.start, &what, SYNTAX, EXCEPTIONS));
+                let message = format!("{} is not allowed: a goal must be one SELECT", word.to_uppercase());
+                return Err(Diagnostic::with_code(token.start, &message, SYNTAX, SELECT_HINT));
             }
             _ => {}
         }
     }
     let end = all.last().map_or(0, |last| last.end);
-    Err(At::refused(end, "this WITH has no SELECT at its end", SYNTAX, EXCEPTIONS))
+    Err(Diagnostic::with_code(end, "this WITH does not end in a SELECT", SYNTAX, SELECT_HINT))
 }
 
-/// A word that would change rows.
-fn writing(source: &str, token: &Token) -> At {
-    let what = format!("{} is refused: a goal only reads", token.text(source).to_uppercase());
-    At::refused(token.start, &what, READ_ONLY, MENDS)
+/// Builds the error for a keyword that modifies rows.
+fn write_error(source: &str, token: &Token) -> Diagnostic {
+    let message = format!("{} is not allowed: goals are read-only", token.text(source).to_uppercase());
+    Diagnostic::with_code(token.start, &message, READ_ONLY, READ_ONLY_HINT)
 }
 
-fn refuse_token(source: &str, all: &[Token], index: usize, token: &Token) -> Result<(), At> {
+fn check_token(source: &str, all: &[Token], index: usize, token: &Token) -> Result<(), Diagnostic> {
     let text = token.text(source);
     let before = index.checked_sub(1).and_then(|before| all.get(before));
     let next = all.get(index + 1);
     let opens = next.is_some_and(|next| next.is_symbol(source, "("));
-    let refuse = |what: &str, code: &str, hint: &str| Err(At::refused(token.start, what, code, hint));
+    let reject = |message: &str, code: &str, hint: &str| Err(Diagnostic::with_code(token.start, message, code, hint));
     match token.kind {
-        Kind::Text | Kind::Escaped if is_clock_text(source, text, before, next) => refuse(
-            "a moment written so reads the clock, and an evaluation must be repeatable",
+        TokenKind::Text | TokenKind::Escaped if is_clock_text(source, text, before, next) => reject(
+            "this time literal reads the clock, but an evaluation must be repeatable",
             FORBIDDEN,
             "use :now",
         ),
-        Kind::Word | Kind::Quoted if functions::is_inner(&token.name(source)) => refuse(
-            &format!("{text} is refused: it tells of the engine, and a goal asks about the fleet"),
+        TokenKind::Word | TokenKind::Quoted if functions::is_engine_internal(&token.name(source)) => reject(
+            &format!("{text} is not allowed: it is internal to the database engine"),
             FORBIDDEN,
-            "read the tables of docs/reference/tables.md",
+            "use the tables in docs/reference/tables.md",
         ),
-        Kind::Word | Kind::Quoted if opens => refuse_call(source, all, index),
-        Kind::Word if before.is_some_and(|before| before.is_symbol(source, "(")) && is_any(text, &WRITES) => {
-            Err(writing(source, token))
+        TokenKind::Word | TokenKind::Quoted if opens => check_call(source, all, index),
+        TokenKind::Word if before.is_some_and(|before| before.is_symbol(source, "(")) && is_any(text, &DML_STATEMENTS) => {
+            Err(write_error(source, token))
         }
-        Kind::Word if is_any(text, &functions::CLOCK_WORDS) => {
-            refuse(&format!("{text} is refused: an evaluation must be repeatable"), FORBIDDEN, "use :now")
+        TokenKind::Word if is_any(text, &functions::CLOCK_WORDS) => {
+            reject(&format!("{text} is not allowed: an evaluation must be repeatable"), FORBIDDEN, "use :now")
         }
-        Kind::Word if token.is(source, "into") => {
-            let hint = "leave out INTO and the name behind it";
-            refuse("SELECT … INTO is refused: a goal only reads", READ_ONLY, hint)
+        TokenKind::Word if token.is(source, "into") => {
+            let hint = "remove the INTO clause";
+            reject("SELECT … INTO is refused: a goal only reads", READ_ONLY, hint)
         }
-        Kind::Word if token.is(source, "for") && next.is_some_and(|next| is_lock(source, next)) => {
-            refuse("FOR UPDATE and its like take locks, and a goal only reads", READ_ONLY, "leave it out")
+        TokenKind::Word if token.is(source, "for") && next.is_some_and(|next| is_lock(source, next)) => {
+            reject("FOR UPDATE and similar clauses take locks, but goals are read-only", READ_ONLY, "remove the clause")
         }
         _ => Ok(()),
     }
 }
 
-fn refuse_call(source: &str, all: &[Token], index: usize) -> Result<(), At> {
+fn check_call(source: &str, all: &[Token], index: usize) -> Result<(), Diagnostic> {
     let Some(token) = all.get(index) else { return Ok(()) };
     let name = token.name(source);
-    let refuse = |why: &str, hint: &str| {
-        Err(At::refused(token.start, &format!("{name}() is refused: {why}"), FORBIDDEN, hint))
+    let reject = |why: &str, hint: &str| {
+        Err(Diagnostic::with_code(token.start, &format!("{name}() is not allowed: {why}"), FORBIDDEN, hint))
     };
-    if let Some(reason) = functions::refusal(&name) {
-        return refuse(reason.why, reason.hint);
+    if let Some(reason) = functions::deny_reason(&name) {
+        return reject(reason.why, reason.hint);
     }
     let closes = |ahead: usize| all.get(index + ahead).is_some_and(|token| token.is_symbol(source, ")"));
     let defaults = closes(2) || (name == "strftime" && closes(3));
     if defaults && functions::CLOCK_DEFAULTS.contains(&name.as_str()) {
-        let why = "without a moment it reads the clock, and an evaluation must be repeatable";
-        return refuse(why, "use :now");
+        let why = "without a time argument it reads the clock, but an evaluation must be repeatable";
+        return reject(why, "use :now");
     }
     Ok(())
 }
 
-/// `'now'` anywhere, and `'today'` and its like where they are made a date or time.
+/// Whether a string reads the clock: `'now'` anywhere, or `'today'` and similar when cast to a date
+/// or time.
 fn is_clock_text(source: &str, text: &str, before: Option<&Token>, next: Option<&Token>) -> bool {
     let word = text.trim_start_matches(['E', 'e']).trim_matches('\'').trim().to_lowercase();
     let typed =
@@ -268,34 +275,35 @@ fn is_any(text: &str, words: &[&str]) -> bool {
 }
 
 fn is_lock(source: &str, token: &Token) -> bool {
-    token.kind == Kind::Word && is_any(token.text(source), &["update", "share", "no", "key"])
+    token.kind == TokenKind::Word && is_any(token.text(source), &["update", "share", "no", "key"])
 }
 
-/// Writes ` $n ` for each name, the spaces keeping it apart from what stands beside it; and, on SQLite, quoted
-/// names in backticks: in double quotes it takes a name that is no column for a string, without a word.
-fn bind(source: &str, all: &[Token], engine: Engine, known: &[String]) -> Result<Query, At> {
-    let mut query = Query::default();
+/// Replaces each parameter with ` $n `, where the spaces separate it from adjacent tokens. On
+/// SQLite, also rewrites quoted identifiers with backticks, because SQLite silently treats an
+/// unknown double-quoted name as a string.
+fn bind(source: &str, all: &[Token], engine: SqlEngine, known: &[String]) -> Result<GoalQuery, Diagnostic> {
+    let mut query = GoalQuery::default();
     let end = all.last().map_or(source.len(), |last| last.end);
     let mut from = all.first().map_or(end, |first| first.start);
     for token in all {
-        if matches!(token.kind, Kind::Word | Kind::Quoted) {
+        if matches!(token.kind, TokenKind::Word | TokenKind::Quoted) {
             query.words.push(token.name(source));
         }
         let written = token.text(source);
         let replaced = match token.kind {
-            Kind::Param => {
+            TokenKind::Param => {
                 let number = query.number(written, token.start, known)?;
                 let (placeholder, at) = (format!(" ${number} "), query.text.len() + token.start - from);
                 query.placeholders.push((at..at + placeholder.len(), number));
                 placeholder
             }
-            Kind::Quoted if engine == Engine::Sqlite && written.starts_with('"') => {
+            TokenKind::Quoted if engine == SqlEngine::Sqlite && written.starts_with('"') => {
                 backticks(token, written)?
             }
             _ => continue,
         };
         query.copy(source, from, token.start);
-        query.pieces.push(Piece { at: query.text.len(), file: token.start, len: 0 });
+        query.spans.push(SourceSpan { at: query.text.len(), file: token.start, len: 0 });
         query.text.push_str(&replaced);
         from = token.end;
     }
@@ -305,28 +313,28 @@ fn bind(source: &str, all: &[Token], engine: Engine, known: &[String]) -> Result
     Ok(query)
 }
 
-fn backticks(token: &Token, written: &str) -> Result<String, At> {
+fn backticks(token: &Token, written: &str) -> Result<String, Diagnostic> {
     let name = written.trim_matches('"');
     if name.is_empty() || name.contains(['"', '`']) {
-        let what = "a name that is empty or holds quotes is not admitted";
-        return Err(At::refused(token.start, what, SYNTAX, "give it another, without quotes in it"));
+        let message = "an identifier must not be empty or contain quotes";
+        return Err(Diagnostic::with_code(token.start, message, SYNTAX, "use a name without quotes"));
     }
     Ok(format!("`{name}`"))
 }
 
-impl Query {
+impl GoalQuery {
     fn copy(&mut self, source: &str, from: usize, to: usize) {
-        self.pieces.push(Piece { at: self.text.len(), file: from, len: to - from });
+        self.spans.push(SourceSpan { at: self.text.len(), file: from, len: to - from });
         self.text.push_str(&source[from..to]);
     }
 
-    /// The number of the placeholder of a `:name`.
-    fn number(&mut self, written: &str, at: usize, known: &[String]) -> Result<usize, At> {
+    /// Returns the placeholder number for a `:name`, assigning one if needed.
+    fn number(&mut self, written: &str, at: usize, known: &[String]) -> Result<usize, Diagnostic> {
         let name = written.trim_start_matches(':');
-        if !known.iter().any(|one| one == name) {
-            return Err(unknown_name(at, name, known));
+        if !known.iter().any(|candidate| candidate == name) {
+            return Err(unknown_param_error(at, name, known));
         }
-        let found = self.names.iter().position(|one| one == name);
+        let found = self.names.iter().position(|candidate| candidate == name);
         Ok(1 + found.unwrap_or_else(|| {
             self.names.push(name.to_owned());
             self.names.len() - 1
@@ -334,15 +342,15 @@ impl Query {
     }
 }
 
-fn unknown_name(offset: usize, name: &str, known: &[String]) -> At {
-    let meant = nearest(name, known.iter().map(String::as_str));
-    let hint = match meant {
+fn unknown_param_error(offset: usize, name: &str, known: &[String]) -> Diagnostic {
+    let suggestion = nearest(name, known.iter().map(String::as_str));
+    let hint = match suggestion {
         Some(near) => format!("did you mean :{near}?"),
         None => format!("declare it with `-- param: {name} = …`"),
     };
-    let known = known.iter().map(|one| format!(":{one}")).collect::<Vec<_>>().join(", ");
-    let what = format!("unknown parameter :{name}");
-    At::refused(offset, &what, PARAMETER, &format!("{hint} (known: {known})"))
+    let known = known.iter().map(|candidate| format!(":{candidate}")).collect::<Vec<_>>().join(", ");
+    let message = format!("unknown parameter :{name}");
+    Diagnostic::with_code(offset, &message, PARAMETER, &format!("{hint} (known: {known})"))
 }
 
 #[cfg(test)]

@@ -1,8 +1,9 @@
 //! SQLSTATE: the codes by which PostgreSQL calls what may be wrong with a query.
 //!
-//! Whatever refuses a goal's query, this program, PostgreSQL or SQLite, people see one form, `what is wrong (42703);
-//! what to do`, and the same code for the same mistake. SQLite has no such codes: its messages are looked up here.
-//! They are listed at <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
+//! Whatever refuses a goal's query, this program, PostgreSQL or SQLite, people see one form, `what
+//! is wrong (42703); what to do`, and the same code for the same mistake. SQLite has no such codes:
+//! its messages are looked up here. They are listed at
+//! <https://www.postgresql.org/docs/current/errcodes-appendix.html>.
 
 /// `syntax_error`: also what ends too early, is nothing at all, or is more than one statement.
 pub const SYNTAX: &str = "42601";
@@ -37,7 +38,8 @@ pub const LIMIT: &str = "54000";
 /// `too_many_columns`.
 pub const COLUMNS: &str = "54011";
 
-/// How messages of SQLite begin, and their codes; of two that begin alike the longer one comes first.
+/// How messages of SQLite begin, and their codes; of two that begin alike the longer one comes
+/// first.
 const BEGINNINGS: [(&str, &str); 30] = [
     ("near \"", SYNTAX),
     ("incomplete input", SYNTAX),
@@ -99,7 +101,8 @@ const NUMBERS: [(i32, &str); 16] = [
     (26, "XX001"),
 ];
 
-/// What to do about a code, or about all that begin so, where nothing nearer is known; the longer ones come first.
+/// What to do about a code, or about all that begin so, where nothing nearer is known; the longer
+/// ones come first.
 const HINTS: [(&str, &str); 8] = [
     (SYNTAX, "something is missing, misspelt or too much there or right before it"),
     (READ_ONLY, "a goal returns what is wrong, and a repair mends it"),

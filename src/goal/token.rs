@@ -1,58 +1,58 @@
-//! A query as a row of tokens, as the engine that will run it reads them.
+//! Tokenizes a query the same way as the engine that will run it.
 //!
-//! The engines disagree on where a string or comment ends: PostgreSQL nests comments,
-//! has dollar quotes and `E''`; SQLite has `[x]` and takes `$$` for a parameter. A
-//! reader that got this wrong would let a second statement hide in what it takes for
-//! a string, so the engine is an argument, and what either reads in two ways is
-//! refused. Nothing here knows what a statement is; any text gives tokens or an error.
+//! The engines disagree on where strings and comments end. PostgreSQL nests comments and has dollar
+//! quotes and `E''` strings. SQLite has `[x]` and treats `$$` as a parameter. A mismatch could let
+//! a second statement hide inside an apparent string, so the tokenizer takes the engine as an
+//! argument and rejects ambiguous input. It knows nothing about statements, and any text yields
+//! tokens or an error.
 
-use super::Engine;
+use super::SqlEngine;
 use super::sqlstate::SYNTAX;
-use super::text::At;
+use super::diagnostic::Diagnostic;
 
-/// What a token is.
+/// The kind of a token.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Kind {
-    /// A bare word: keyword or name.
+pub enum TokenKind {
+    /// A keyword or unquoted identifier.
     Word,
-    /// A quoted name; [`Token::name`] gives what is inside.
+    /// A quoted identifier. [`Token::name`] returns its contents.
     Quoted,
-    /// A string of any form.
+    /// A string literal without backslash escapes.
     Text,
-    /// A string whose backslashes escape.
+    /// A string literal with backslash escapes.
     Escaped,
-    /// A number.
+    /// A numeric literal.
     Number,
-    /// `:name`.
+    /// A parameter, written `:name`.
     Param,
-    /// One other character, or `::`.
+    /// Any other single character, or `::`.
     Symbol,
 }
 
-/// A piece of the text that is neither space nor comment.
+/// A token of a query. Whitespace and comments produce none.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Token {
-    /// What it is.
-    pub kind: Kind,
-    /// Where it begins, in bytes.
+    /// The kind of token.
+    pub kind: TokenKind,
+    /// Start offset in bytes.
     pub start: usize,
-    /// Where it ends.
+    /// End offset in bytes, exclusive.
     pub end: usize,
 }
 
 impl Token {
-    /// The token as written.
+    /// Returns the token as written.
     #[must_use]
     pub fn text<'a>(&self, source: &'a str) -> &'a str {
         source.get(self.start..self.end).unwrap_or_default()
     }
 
-    /// A name in lower case, without its quotes.
+    /// Returns an identifier in lower case, without quotes.
     #[must_use]
     pub fn name(&self, source: &str) -> String {
         let text = self.text(source);
         match self.kind {
-            Kind::Quoted => {
+            TokenKind::Quoted => {
                 let mut inside = text.chars();
                 inside.next();
                 inside.next_back();
@@ -62,85 +62,85 @@ impl Token {
         }
     }
 
-    /// Whether it is this bare word (given in lower case).
+    /// Whether the token is the given unquoted word, ignoring case.
     #[must_use]
     pub fn is(&self, source: &str, word: &str) -> bool {
-        self.kind == Kind::Word && self.text(source).eq_ignore_ascii_case(word)
+        self.kind == TokenKind::Word && self.text(source).eq_ignore_ascii_case(word)
     }
 
-    /// Whether it is this symbol.
+    /// Whether the token is the given symbol.
     #[must_use]
     pub fn is_symbol(&self, source: &str, symbol: &str) -> bool {
-        self.kind == Kind::Symbol && self.text(source) == symbol
+        self.kind == TokenKind::Symbol && self.text(source) == symbol
     }
 }
 
-/// The tokens of a text from an offset to its end.
+/// Tokenizes `source` from an offset to its end.
 ///
 /// # Errors
-/// At the first string, quoted name or comment that does not end, and at characters that an engine would read
-/// otherwise than this.
-pub fn tokens(source: &str, from: usize, engine: Engine) -> Result<Vec<Token>, At> {
-    let mut reader = Reader { source, at: from.min(source.len()), engine };
+/// Fails at the first unterminated string, quoted identifier or comment, and on input that the
+/// engine could interpret differently.
+pub fn tokenize(source: &str, from: usize, engine: SqlEngine) -> Result<Vec<Token>, Diagnostic> {
+    let mut lexer = Lexer { source, position: from.min(source.len()), engine };
     let mut all = Vec::new();
-    while let Some(token) = reader.next()? {
-        let continues = all.last().is_some_and(|last: &Token| last.kind == Kind::Escaped);
-        if continues && matches!(token.kind, Kind::Text | Kind::Escaped) {
-            let what = "a string right after an E'' string is read in two ways";
-            return Err(At::refused(token.start, what, SYNTAX, "join them with ||"));
+    while let Some(token) = lexer.next()? {
+        let continues = all.last().is_some_and(|last: &Token| last.kind == TokenKind::Escaped);
+        if continues && matches!(token.kind, TokenKind::Text | TokenKind::Escaped) {
+            let description = "a string directly after an E'' string is ambiguous";
+            return Err(Diagnostic::with_code(token.start, description, SYNTAX, "join them with ||"));
         }
         all.push(token);
     }
     Ok(all)
 }
 
-/// What stands where a parameter was probably meant.
-const PARAMETER: &str = "a parameter is written :name and declared with -- param: name = value";
+/// Hint for characters that were probably meant as a parameter.
+const PARAMETER_HINT: &str = "a parameter is written :name and declared with -- param: name = value";
 
-struct Reader<'a> {
+struct Lexer<'a> {
     source: &'a str,
-    at: usize,
-    engine: Engine,
+    position: usize,
+    engine: SqlEngine,
 }
 
-impl Reader<'_> {
-    fn next(&mut self) -> Result<Option<Token>, At> {
+impl Lexer<'_> {
+    fn next(&mut self) -> Result<Option<Token>, Diagnostic> {
         self.skip_blank()?;
-        let start = self.at;
+        let start = self.position;
         let Some(first) = self.peek(0) else { return Ok(None) };
         let kind = match first {
             b'\'' => self.until_quote(b'\'', false, "string")?,
             b'"' => self.until_quote(b'"', false, "quoted name")?,
-            b'`' | b'[' if self.engine == Engine::Sqlite => self.sqlite_name(first)?,
+            b'`' | b'[' if self.engine == SqlEngine::Sqlite => self.sqlite_name(first)?,
             b'$' => self.dollar()?,
             b':' => self.colon(),
             b'0'..=b'9' => self.number(),
             b'.' if self.peek(1).is_some_and(|next| next.is_ascii_digit()) => self.number(),
             _ if is_word_start(first) => self.word()?,
-            b'#' if self.engine == Engine::Sqlite => {
-                return Err(At::refused(start, "# means nothing here", SYNTAX, "a comment begins with --"));
+            b'#' if self.engine == SqlEngine::Sqlite => {
+                return Err(Diagnostic::with_code(start, "unexpected character #", SYNTAX, "a comment begins with --"));
             }
-            b'?' | b'@' if self.engine == Engine::Sqlite => {
-                let what = format!("{} means nothing here", char::from(first));
-                return Err(At::refused(start, &what, SYNTAX, PARAMETER));
+            b'?' | b'@' if self.engine == SqlEngine::Sqlite => {
+                let description = format!("unexpected character {}", char::from(first));
+                return Err(Diagnostic::with_code(start, &description, SYNTAX, PARAMETER_HINT));
             }
             _ => self.symbol()?,
         };
-        Ok(Some(Token { kind, start, end: self.at }))
+        Ok(Some(Token { kind, start, end: self.position }))
     }
 
     fn peek(&self, ahead: usize) -> Option<u8> {
-        self.source.as_bytes().get(self.at + ahead).copied()
+        self.source.as_bytes().get(self.position + ahead).copied()
     }
 
     fn rest(&self) -> &[u8] {
-        self.source.as_bytes().get(self.at..).unwrap_or_default()
+        self.source.as_bytes().get(self.position..).unwrap_or_default()
     }
 
-    fn skip_blank(&mut self) -> Result<(), At> {
+    fn skip_blank(&mut self) -> Result<(), Diagnostic> {
         loop {
             match (self.peek(0), self.peek(1)) {
-                (Some(b' ' | b'\t' | b'\n' | b'\r' | b'\x0c'), _) => self.at += 1,
+                (Some(b' ' | b'\t' | b'\n' | b'\r' | b'\x0c'), _) => self.position += 1,
                 (Some(b'-'), Some(b'-')) => self.line_comment(),
                 (Some(b'/'), Some(b'*')) => self.block_comment()?,
                 _ => return Ok(()),
@@ -148,161 +148,163 @@ impl Reader<'_> {
         }
     }
 
-    /// PostgreSQL ends it at a carriage return too, SQLite only at a line feed.
+    /// Skips a line comment. PostgreSQL also ends it at a carriage return, SQLite only at a line
+    /// feed.
     fn line_comment(&mut self) {
-        let postgres = self.engine == Engine::Postgres;
+        let postgres = self.engine == SqlEngine::Postgres;
         while self.peek(0).is_some_and(|byte| byte != b'\n' && !(postgres && byte == b'\r')) {
-            self.at += 1;
+            self.position += 1;
         }
     }
 
-    fn block_comment(&mut self) -> Result<(), At> {
-        let start = self.at;
+    fn block_comment(&mut self) -> Result<(), Diagnostic> {
+        let start = self.position;
         let mut depth = 0_usize;
         loop {
             match (self.peek(0), self.peek(1)) {
-                (Some(b'/'), Some(b'*')) if depth == 0 || self.engine == Engine::Postgres => {
+                (Some(b'/'), Some(b'*')) if depth == 0 || self.engine == SqlEngine::Postgres => {
                     depth += 1;
-                    self.at += 2;
+                    self.position += 2;
                 }
                 (Some(b'*'), Some(b'/')) => {
                     depth -= 1;
-                    self.at += 2;
+                    self.position += 2;
                     if depth == 0 {
                         return Ok(());
                     }
                 }
-                (Some(_), _) => self.at += 1,
+                (Some(_), _) => self.position += 1,
                 (None, _) => {
-                    return Err(At::refused(start, "this comment does not end", SYNTAX, "end it with */"));
+                    return Err(Diagnostic::with_code(start, "unterminated comment", SYNTAX, "end it with */"));
                 }
             }
         }
     }
 
-    fn until_quote(&mut self, quote: u8, escapes: bool, what: &str) -> Result<Kind, At> {
-        let start = self.at;
-        self.at += 1;
+    fn until_quote(&mut self, quote: u8, escapes: bool, description: &str) -> Result<TokenKind, Diagnostic> {
+        let start = self.position;
+        self.position += 1;
         loop {
             match self.peek(0) {
-                Some(b'\\') if escapes => self.at += 2,
-                Some(byte) if byte == quote && self.peek(1) == Some(quote) => self.at += 2,
+                Some(b'\\') if escapes => self.position += 2,
+                Some(byte) if byte == quote && self.peek(1) == Some(quote) => self.position += 2,
                 Some(byte) if byte == quote => break,
-                Some(_) => self.at += 1,
+                Some(_) => self.position += 1,
                 None => {
                     let hint = format!("end it with {}", char::from(quote));
-                    return Err(At::refused(start, &format!("this {what} does not end"), SYNTAX, &hint));
+                    return Err(Diagnostic::with_code(start, &format!("unterminated {description}"), SYNTAX, &hint));
                 }
             }
         }
-        self.at += 1;
+        self.position += 1;
         Ok(match (quote, escapes) {
-            (b'\'', true) => Kind::Escaped,
-            (b'\'', false) => Kind::Text,
-            _ => Kind::Quoted,
+            (b'\'', true) => TokenKind::Escaped,
+            (b'\'', false) => TokenKind::Text,
+            _ => TokenKind::Quoted,
         })
     }
 
-    fn sqlite_name(&mut self, open: u8) -> Result<Kind, At> {
+    fn sqlite_name(&mut self, open: u8) -> Result<TokenKind, Diagnostic> {
         if open == b'`' {
             return self.until_quote(b'`', false, "quoted name");
         }
-        let start = self.at;
+        let start = self.position;
         while self.peek(0).is_some_and(|byte| byte != b']') {
-            self.at += 1;
+            self.position += 1;
         }
         if self.peek(0).is_none() {
-            return Err(At::refused(start, "this quoted name does not end", SYNTAX, "end it with ]"));
+            return Err(Diagnostic::with_code(start, "unterminated quoted name", SYNTAX, "end it with ]"));
         }
-        self.at += 1;
-        Ok(Kind::Quoted)
+        self.position += 1;
+        Ok(TokenKind::Quoted)
     }
 
-    /// `$tag$ … $tag$` on PostgreSQL; a raw `$1` belongs to this program, and on SQLite `$` begins a parameter.
-    fn dollar(&mut self) -> Result<Kind, At> {
-        let start = self.at;
+    /// Reads a PostgreSQL `$tag$ … $tag$` string. Raw placeholders such as `$1` are reserved, and
+    /// on SQLite `$` starts a parameter.
+    fn dollar(&mut self) -> Result<TokenKind, Diagnostic> {
+        let start = self.position;
         let tag_end = self.rest().iter().skip(1).position(|byte| !(is_word_part(*byte) && *byte != b'$'));
         let tag = tag_end.and_then(|end| self.rest().get(..end + 2)).unwrap_or_default();
         let is_quote = tag.ends_with(b"$") && !tag.get(1).is_some_and(u8::is_ascii_digit);
-        if self.engine == Engine::Sqlite || !is_quote {
-            let what = if is_quote { "SQLite has no dollar quotes" } else { "$ means nothing here" };
-            return Err(At::refused(start, what, SYNTAX, PARAMETER));
+        if self.engine == SqlEngine::Sqlite || !is_quote {
+            let description = if is_quote { "SQLite has no dollar quotes" } else { "unexpected character $" };
+            return Err(Diagnostic::with_code(start, description, SYNTAX, PARAMETER_HINT));
         }
         let inside = self.rest().get(tag.len()..).unwrap_or_default();
         let Some(length) = inside.windows(tag.len()).position(|window| window == tag) else {
             let hint = format!("end it with {}", String::from_utf8_lossy(tag));
-            return Err(At::refused(start, "this dollar-quoted string does not end", SYNTAX, &hint));
+            return Err(Diagnostic::with_code(start, "unterminated dollar-quoted string", SYNTAX, &hint));
         };
-        self.at += length + 2 * tag.len();
-        Ok(Kind::Text)
+        self.position += length + 2 * tag.len();
+        Ok(TokenKind::Text)
     }
 
-    fn colon(&mut self) -> Kind {
-        self.at += 1;
+    fn colon(&mut self) -> TokenKind {
+        self.position += 1;
         match self.peek(0) {
             Some(b':') => {
-                self.at += 1;
-                Kind::Symbol
+                self.position += 1;
+                TokenKind::Symbol
             }
             Some(first) if is_word_start(first) => {
                 while self.peek(0).is_some_and(|byte| is_word_part(byte) && byte != b'$') {
-                    self.at += 1;
+                    self.position += 1;
                 }
-                Kind::Param
+                TokenKind::Param
             }
-            _ => Kind::Symbol,
+            _ => TokenKind::Symbol,
         }
     }
 
-    fn number(&mut self) -> Kind {
+    fn number(&mut self) -> TokenKind {
         while let Some(byte) = self.peek(0) {
             let exponent = matches!(byte, b'e' | b'E')
                 && matches!(self.peek(1), Some(b'+' | b'-'))
                 && self.peek(2).is_some_and(|digit| digit.is_ascii_digit());
             match byte {
-                _ if exponent => self.at += 2,
-                b'.' => self.at += 1,
-                _ if is_word_part(byte) && byte != b'$' => self.at += 1,
+                _ if exponent => self.position += 2,
+                b'.' => self.position += 1,
+                _ if is_word_part(byte) && byte != b'$' => self.position += 1,
                 _ => break,
             }
         }
-        Kind::Number
+        TokenKind::Number
     }
 
-    fn word(&mut self) -> Result<Kind, At> {
-        let start = self.at;
+    fn word(&mut self) -> Result<TokenKind, Diagnostic> {
+        let start = self.position;
         while self.peek(0).is_some_and(is_word_part) {
-            self.at += 1;
+            self.position += 1;
         }
-        if self.engine == Engine::Sqlite {
-            return Ok(Kind::Word);
+        if self.engine == SqlEngine::Sqlite {
+            return Ok(TokenKind::Word);
         }
-        let word = &self.source.as_bytes()[start..self.at];
+        let word = &self.source.as_bytes()[start..self.position];
         match (word, self.peek(0), self.peek(1)) {
             (b"e" | b"E", Some(b'\''), _) => self.until_quote(b'\'', true, "string"),
             (b"u" | b"U", Some(b'&'), Some(b'\'' | b'"')) => {
-                let what = "U& strings and names are not admitted";
-                Err(At::refused(start, what, SYNTAX, "write the characters themselves"))
+                let description = "U& strings and names are not allowed";
+                Err(Diagnostic::with_code(start, description, SYNTAX, "write the characters literally"))
             }
-            _ => Ok(Kind::Word),
+            _ => Ok(TokenKind::Word),
         }
     }
 
-    fn symbol(&mut self) -> Result<Kind, At> {
+    fn symbol(&mut self) -> Result<TokenKind, Diagnostic> {
         if self.peek(0).is_some_and(|byte| byte.is_ascii_control()) {
-            return Err(At::refused(
-                self.at,
-                "a control character is not admitted here",
+            return Err(Diagnostic::with_code(
+                self.position,
+                "control characters are not allowed here",
                 SYNTAX,
                 "remove it",
             ));
         }
-        self.at += 1;
-        Ok(Kind::Symbol)
+        self.position += 1;
+        Ok(TokenKind::Symbol)
     }
 }
 
-/// Both engines take every byte beyond ASCII for a letter.
+/// Both engines treat every non-ASCII byte as a letter.
 const fn is_word_start(byte: u8) -> bool {
     byte.is_ascii_alphabetic() || byte == b'_' || byte >= 0x80
 }

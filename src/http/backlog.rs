@@ -1,35 +1,35 @@
-//! The backlog as a list.
+//! Endpoint that lists the backlog.
 
-use super::problem::{Answer, Problem};
-use super::shapes::BacklogList;
-use super::state::Api;
-use super::{fileservers, goals, steering};
+use super::error::{ApiResult, ApiError};
+use super::types::BacklogList;
+use super::state::ApiState;
+use super::{fileservers, goals, overrides};
 use crate::database::goals::states;
-use crate::database::report::backlog::Urgency;
+use crate::database::report::backlog::BacklogCursor;
 use crate::database::report::{self, BacklogFilter};
 use crate::goal::Goal;
-use crate::goal::library::Entry;
-use crate::model::amount::{counted, listed};
-use crate::model::goal::{GoalState, GoalStatus, Mode};
+use crate::goal::library::GoalEntry;
+use crate::model::humanize::{format_count, format_list};
+use crate::model::goal::{GoalState, GoalStatus, GoalMode};
 use axum::Json;
 use axum::extract::{Query, State};
 use serde::Deserialize;
 use std::str::FromStr;
 use utoipa::ToSchema;
 
-/// Rows in one answer where nobody says how many.
-const USUAL: i64 = 100;
+/// Default page size.
+const DEFAULT_PAGE_SIZE: i64 = 100;
 
-/// Most rows in one answer.
-const MOST: i64 = 10_000;
+/// Maximum page size.
+const MAX_PAGE_SIZE: i64 = 10_000;
 
-/// Names of goals in one sentence; the others are counted.
-const NAMED: usize = 3;
+/// Maximum number of goals named in a message; the rest are counted.
+const MAX_NAMES: usize = 3;
 
-/// What is asked for.
+/// Filter and pagination parameters of the backlog.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Asked {
+pub struct BacklogQuery {
     goal: Option<String>,
     fileserver: Option<String>,
     state: Option<String>,
@@ -37,15 +37,16 @@ pub struct Asked {
     after: Option<String>,
 }
 
-impl Asked {
-    /// What is meant. Findings are looked for by their fileserver's name, and people may say its number.
+impl BacklogQuery {
+    /// Builds the database filter. A fileserver ID is resolved to the name that findings are
+    /// matched by.
     ///
     /// # Errors
-    /// When the state is not one, there is no such fileserver, or the engine fails.
-    pub(super) async fn filter(&self, api: &Api) -> Result<BacklogFilter, Problem> {
+    /// Fails if the state is invalid or the fileserver does not exist, or on a database error.
+    pub(super) async fn filter(&self, api: &ApiState) -> Result<BacklogFilter, ApiError> {
         let state = self.state.as_deref().map(str::parse).transpose();
         let state = state
-            .map_err(|error: crate::model::token::UnknownWord| Problem::bad_request(error.to_string()))?;
+            .map_err(|error: crate::model::token::UnknownWord| ApiError::bad_request(error.to_string()))?;
         let fileserver = match self.fileserver.as_deref() {
             Some(name) => Some(fileservers::find(api, name).await?.name),
             None => None,
@@ -53,93 +54,95 @@ impl Asked {
         Ok(BacklogFilter { goal: self.goal.clone(), fileserver, state })
     }
 
-    /// Whether the goal that is asked for is there at all: nothing that is found of a slip is no good news.
+    /// Checks that the requested goal exists, so that a typo does not look like an empty backlog.
     ///
     /// # Errors
-    /// When there is no such goal, with the nearest name, or the engine fails.
-    pub(super) async fn exists(&self, api: &Api) -> Result<(), Problem> {
+    /// Fails if the goal does not exist (suggesting a similar name), or on a database error.
+    pub(super) async fn ensure_goal_exists(&self, api: &ApiState) -> Result<(), ApiError> {
         if let Some(goal) = &self.goal {
-            steering::known(api, goal).await?;
+            overrides::find_goal_status(api, goal).await?;
         }
         Ok(())
     }
 
-    /// Why there is nothing of the goal that is asked for, where that is no sign that all is well.
+    /// Explains an empty result for the requested goal when it does not mean that the goal is met.
     ///
     /// # Errors
-    /// As [`Asked::exists`].
-    async fn why_none(&self, api: &Api) -> Result<Option<String>, Problem> {
+    /// Same as [`BacklogQuery::ensure_goal_exists`].
+    async fn explain_empty(&self, api: &ApiState) -> Result<Option<String>, ApiError> {
         let Some(name) = &self.goal else { return Ok(None) };
-        let status = steering::known(api, name).await?;
+        let status = overrides::find_goal_status(api, name).await?;
         let entries = goals::entries(api).await?;
         let entry = entries.iter().find(|entry| entry.name == *name);
-        Ok(why_none(&status, entry.and_then(|entry| entry.running.as_deref())))
+        Ok(explain_empty(&status, entry.and_then(|entry| entry.running.as_deref())))
     }
 
-    /// What it goes on after, if that is said: a number in a snapshot, a place in the list.
-    pub(super) fn after<T: FromStr>(&self) -> Result<Option<T>, Problem> {
+    /// Parses the pagination cursor, if any: a finding ID for snapshots, or a position for the
+    /// list.
+    pub(super) fn after<T: FromStr>(&self) -> Result<Option<T>, ApiError> {
         let Some(text) = self.after.as_deref().filter(|text| !text.is_empty()) else { return Ok(None) };
-        let odd = |_| Problem::bad_request(format!("after: {text:?} is not what `next` said"));
-        text.parse().map(Some).map_err(odd)
+        let invalid_cursor = |_| ApiError::bad_request(format!("after: {text:?} is not a cursor returned in `next`"));
+        text.parse().map(Some).map_err(invalid_cursor)
     }
 }
 
-fn why_none(status: &GoalStatus, goal: Option<&Goal>) -> Option<String> {
+fn explain_empty(status: &GoalStatus, goal: Option<&Goal>) -> Option<String> {
     let name = &status.goal;
     let why = match goal {
         Some(goal) if goal.repair.is_none() => "has no repair",
-        Some(goal) if goal.mode == Mode::Observe => "only observes",
+        Some(goal) if goal.mode == GoalMode::Observe => "is in observe mode",
         _ if status.state == GoalState::Unknown => {
             return Some(format!(
-                "nobody knows whether goal {name} holds: `trued goal show {name}` says why"
+                "the state of goal {name} is unknown: `trued goal show {name}` shows why"
             ));
         }
         _ => return None,
     };
-    Some(format!("goal {name} {why}: `trued goal run {name}` lists what it returns"))
+    Some(format!("goal {name} {why}: `trued goal run {name}` lists its violations"))
 }
 
-/// What is found and waits for no repair: an empty backlog alone looks as if all were well.
-fn only_listed(states: &[GoalStatus], entries: &[Entry]) -> Option<String> {
-    let lists = |status: &&GoalStatus| {
+/// Describes findings that get no repair, because an empty backlog alone would suggest that all
+/// goals are met.
+fn report_only_note(states: &[GoalStatus], entries: &[GoalEntry]) -> Option<String> {
+    let is_report_only = |status: &&GoalStatus| {
         let entry = entries.iter().find(|entry| entry.name == status.goal);
         let goal = entry.and_then(|entry| entry.running.as_deref());
-        status.findings > 0 && goal.is_some_and(|goal| goal.repair.is_none() || goal.mode == Mode::Observe)
+        status.findings > 0 && goal.is_some_and(|goal| goal.repair.is_none() || goal.mode == GoalMode::Observe)
     };
-    let found: Vec<_> = states.iter().filter(lists).collect();
+    let found: Vec<_> = states.iter().filter(is_report_only).collect();
     let run = match found.as_slice() {
         [] => return None,
-        [one] => format!("`trued goal run {}`", one.goal),
+        [goal_status] => format!("`trued goal run {}`", goal_status.goal),
         many => {
-            let names: Vec<_> = many.iter().map(|one| one.goal.as_str()).collect();
-            format!("`trued goal run NAME` of {}", listed(&names, NAMED))
+            let names: Vec<_> = many.iter().map(|goal_status| goal_status.goal.as_str()).collect();
+            format!("`trued goal run NAME` for {}", format_list(&names, MAX_NAMES))
         }
     };
-    let all: i64 = found.iter().map(|one| one.findings).sum();
-    let bound = if found.iter().any(|one| one.at_least) { "at least " } else { "" };
+    let all: i64 = found.iter().map(|goal_status| goal_status.findings).sum();
+    let qualifier = if found.iter().any(|goal_status| goal_status.is_lower_bound) { "at least " } else { "" };
     let are = if all == 1 { "is" } else { "are" };
-    Some(format!("nothing needs a repair; {bound}{} {are} only listed: {run}", counted(all, "finding")))
+    Some(format!("no repairs pending; {qualifier}{} {are} report-only: {run}", format_count(all, "finding")))
 }
 
 /// `GET /api/v1/backlog?goal=&fileserver=&state=&limit=&after=`
 ///
 /// # Errors
-/// When the state is not one, there is no such goal or fileserver, or the engine fails.
-pub async fn list(State(api): State<Api>, Query(asked): Query<Asked>) -> Answer<BacklogList> {
-    let filter = asked.filter(&api).await?;
-    let limit = asked.limit.unwrap_or(USUAL).clamp(1, MOST);
-    let mut findings = report::backlog::list(&api.db, &filter, asked.after()?, limit + 1).await?;
-    let is_empty = findings.is_empty() && asked.after.is_none();
+/// Fails if the state is invalid, if the goal or fileserver does not exist, or on a database error.
+pub async fn list(State(api): State<ApiState>, Query(query): Query<BacklogQuery>) -> ApiResult<BacklogList> {
+    let filter = query.filter(&api).await?;
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let mut findings = report::backlog::list(&api.db, &filter, query.after()?, limit + 1).await?;
+    let is_empty = findings.is_empty() && query.after.is_none();
     let note = match (is_empty, filter == BacklogFilter::default()) {
         (false, _) => None,
-        (true, false) => asked.why_none(&api).await?,
-        (true, true) => only_listed(&states(&api.db).await?, &goals::entries(&api).await?),
+        (true, false) => query.explain_empty(&api).await?,
+        (true, true) => report_only_note(&states(&api.db).await?, &goals::entries(&api).await?),
     };
     let more = i64::try_from(findings.len()).is_ok_and(|count| count > limit);
     findings.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
     let next = findings
         .last()
         .filter(|_| more)
-        .map(|row| Urgency { priority: row.priority, id: row.id }.to_string());
+        .map(|row| BacklogCursor { priority: row.priority, id: row.id }.to_string());
     Ok(Json(BacklogList { findings, more, next, note }))
 }

@@ -1,22 +1,23 @@
-//! Emptying fileservers: proven first, watched with what is in the way; and those that are lost or came back empty.
+//! Endpoints that evacuate fileservers after a feasibility check, report progress and blockers, and
+//! handle lost fileservers and replaced disks.
 
-use super::fileservers::{find, noting, record};
+use super::fileservers::{find, with_audit, record_audit};
 use super::forecasts;
-use super::problem::{Answer, LONGEST_REASON, Problem};
-use super::shapes::{Blocker, Changed, Confirmed, DrainList, DrainRow, Evacuate};
-use super::state::Api;
-use crate::database::audit::Change;
-use crate::database::drains::{self, Drain, Sums};
+use super::error::{ApiResult, MAX_REASON_BYTES, ApiError};
+use super::types::{DrainBlocker, ChangeResponse, ChangeRequest, DrainList, DrainDetails, EvacuateRequest};
+use super::state::ApiState;
+use crate::database::audit::AuditEvent;
+use crate::database::drains::{self, Drain, EvacuationTotals};
 use crate::database::{Database, fileservers, flows};
 use crate::model::Millis;
-use crate::model::amount::{counted, cut};
+use crate::model::humanize::{format_count, truncate};
 use crate::model::finding::Deferral;
 use crate::model::fleet::{Fileserver, Health, Intent};
-use crate::model::forecast::{Forecast, Look, forecast};
+use crate::model::forecast::{Forecast, BacklogSample, forecast};
 use crate::model::id::FileserverId;
 use crate::model::operator::Operator;
-use crate::repair::feasibility::{self, Feasible, Infeasible, Need};
-use crate::repair::units::show_size;
+use crate::repair::feasibility::{self, FeasibleEvacuation, InfeasibleEvacuation, EvacuationDemand};
+use crate::repair::units::format_size;
 use crate::repair::view::FleetView;
 use axum::Json;
 use axum::extract::{Path, Query, State};
@@ -24,94 +25,96 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use utoipa::ToSchema;
 
-pub mod course;
+pub mod history;
 
-/// Findings in the way that are looked at, and those that are named.
-const LOOKED_AT: i64 = 500;
-const NAMED: usize = 50;
+/// Maximum number of findings examined for blockers. At most [`MAX_BLOCKERS`] are reported.
+const MAX_FINDINGS_SCANNED: i64 = 500;
+const MAX_BLOCKERS: usize = 50;
 
 /// `POST /api/v1/drains`
 ///
 /// # Errors
-/// When there is no such fileserver, it cannot be done (`unsafe`, with the sums), or the engine fails.
-pub async fn begin(State(api): State<Api>, who: Operator, Json(ask): Json<Evacuate>) -> Answer<Changed> {
-    Ok(Json(evacuate(&api, &who, &ask).await?))
+/// Fails if a fileserver does not exist, if the evacuation is infeasible (`unsafe`, with the
+/// totals), or on a database error.
+pub async fn begin(State(api): State<ApiState>, operator: Operator, Json(request): Json<EvacuateRequest>) -> ApiResult<ChangeResponse> {
+    Ok(Json(evacuate(&api, &operator, &request).await?))
 }
 
-/// Makes fileservers leave, all or none.
+/// Starts evacuating the fileservers, all or none.
 ///
 /// # Errors
-/// As [`begin`].
-pub async fn evacuate(api: &Api, who: &Operator, ask: &Evacuate) -> Result<Changed, Problem> {
-    let mut asked = Vec::new();
-    for name in &ask.fileservers {
-        let one = find(api, name).await?;
-        if one.intent == Intent::Retire {
-            return Err(Problem::refused(format!("fileserver {} is retired", one.name)));
+/// Same as [`begin`].
+pub async fn evacuate(api: &ApiState, operator: &Operator, request: &EvacuateRequest) -> Result<ChangeResponse, ApiError> {
+    let mut targets = Vec::new();
+    for name in &request.fileservers {
+        let fileserver = find(api, name).await?;
+        if fileserver.intent == Intent::Retire {
+            return Err(ApiError::refused(format!("fileserver {} is retired", fileserver.name)));
         }
-        // One that is being emptied was proven when that was asked for.
-        if one.intent != Intent::Evacuate {
-            asked.push(one);
+        // A fileserver that is already evacuating was checked when its evacuation started.
+        if fileserver.intent != Intent::Evacuate {
+            targets.push(fileserver);
         }
     }
-    if asked.is_empty() {
-        let message = format!("{} is being emptied already", ask.fileservers.join(", "));
-        return Ok(Changed { message, changed: false });
+    if targets.is_empty() {
+        let message = format!("{} is being evacuated already", request.fileservers.join(", "));
+        return Ok(ChangeResponse { message, changed: false });
     }
-    let names: Vec<&str> = asked.iter().map(|one| one.name.as_str()).collect();
-    let ids: Vec<FileserverId> = asked.iter().map(|one| one.id).collect();
+    let names: Vec<&str> = targets.iter().map(|fileserver| fileserver.name.as_str()).collect();
+    let ids: Vec<FileserverId> = targets.iter().map(|fileserver| fileserver.id).collect();
     let names = names.join(", ");
     let view = view(api).await?;
-    let (db, write) = (emptying(api, who, &asked, ask.reason.as_deref()), !ask.dry_run);
+    let (db, write) = (audited_db(api, operator, &targets, request.reason.as_deref()), !request.dry_run);
     let decided =
-        drains::evacuate(&db, &ids, false, write, |leaving, sums| decide(&view, leaving, sums)).await?;
-    let proven = decided.map_err(|why| {
-        Problem::unsafe_now(format!("{names} cannot be emptied: {why}"))
-            .hint("add fileservers or disks, or let others serve again; nothing was changed")
+        drains::evacuate(&db, &ids, false, write, |leaving, totals| check_feasibility(&view, leaving, totals)).await?;
+    let feasible = decided.map_err(|why| {
+        ApiError::unsafe_now(format!("{names} cannot be evacuated: {why}"))
+            .hint("add fileservers or disks, or return others to service; nothing was changed")
     })?;
-    // Not how much could be: each rack is reckoned to take one copy at most, and that reads as if disks were full.
-    let sums = format!("{} to be placed, and there is room for it", show_size(proven.needed));
-    if ask.dry_run {
-        let mut message = format!("{names} would be emptied: {sums}");
-        for one in &asked {
-            for Blocker { subject, why } in in_the_way(api, one.id, &one.name, one.health).await? {
-                let _ = write!(message, "\n{}  in the way: {subject}: {why}", one.name);
+    // Omit the placeable total: it assumes one replica per rack and would suggest that the disks
+    // are full.
+    let totals = format!("{} to move, enough free space is available", format_size(feasible.needed));
+    if request.dry_run {
+        let mut message = format!("{names} would be evacuated: {totals}");
+        for fileserver in &targets {
+            for DrainBlocker { subject, reason: why } in find_blockers(api, fileserver.id, &fileserver.name, fileserver.health).await? {
+                let _ = write!(message, "\n{}  blocked by {subject}: {why}", fileserver.name);
             }
         }
-        return Ok(Changed { message, changed: false });
+        return Ok(ChangeResponse { message, changed: false });
     }
     (api.hooks.evaluate)(&["replicas-suffice".to_owned()]);
-    Ok(Changed { message: format!("{names} is being emptied: {sums}"), changed: true })
+    Ok(ChangeResponse { message: format!("{names} is being evacuated: {totals}"), changed: true })
 }
 
-/// The database for a drain: with its beginning is kept who empties each of them, and why.
-fn emptying(api: &Api, who: &Operator, asked: &[Fileserver], reason: Option<&str>) -> Database {
-    let reason = reason.map(|reason| cut(reason, LONGEST_REASON));
-    asked.iter().fold(api.db.clone(), |db, one| {
-        let detail = serde_json::json!({ "was": one.intent, "is": Intent::Evacuate });
-        let (what, subject) = ("fileserver.evacuate", one.name.as_str());
-        db.noting(&Change { who: &who.name, what, subject, reason: reason.as_deref(), detail })
+/// Returns a database handle that writes one audit entry per fileserver when the drain starts.
+fn audited_db(api: &ApiState, operator: &Operator, targets: &[Fileserver], reason: Option<&str>) -> Database {
+    let reason = reason.map(|reason| truncate(reason, MAX_REASON_BYTES));
+    targets.iter().fold(api.db.clone(), |db, fileserver| {
+        let detail = serde_json::json!({ "was": fileserver.intent, "is": Intent::Evacuate });
+        let (what, subject) = ("fileserver.evacuate", fileserver.name.as_str());
+        db.with_audit(&AuditEvent { actor: &operator.name, action: what, subject, reason: reason.as_deref(), detail })
     })
 }
 
-fn decide(view: &FleetView, leaving: &[FileserverId], sums: &Sums) -> Result<Feasible, Infeasible> {
-    let need = Need {
-        repositories: sums.repositories,
-        wanted: u32::try_from(sums.wanted).unwrap_or(u32::MAX),
-        bytes: sums.bytes,
-        once: sums.once,
-        largest: sums.largest,
-        held: sums.held.iter().copied().collect(),
+fn check_feasibility(view: &FleetView, leaving: &[FileserverId], totals: &EvacuationTotals) -> Result<FeasibleEvacuation, InfeasibleEvacuation> {
+    let need = EvacuationDemand {
+        repositories: totals.repositories,
+        replication_factor: u32::try_from(totals.max_replication_factor).unwrap_or(u32::MAX),
+        bytes: totals.bytes,
+        unique_bytes: totals.unique_bytes,
+        largest: totals.largest_bytes,
+        bytes_by_fileserver: totals.bytes_by_fileserver.iter().copied().collect(),
     };
     let leaving: BTreeSet<FileserverId> = leaving.iter().copied().collect();
-    feasibility::prove(view, &leaving, &need)
+    feasibility::check_evacuation(view, &leaving, &need)
 }
 
-async fn view(api: &Api) -> Result<FleetView, Problem> {
+async fn view(api: &ApiState) -> Result<FleetView, ApiError> {
     let all = fileservers::all(&api.db).await?;
     let mut view = FleetView {
-        fileservers: all.into_iter().map(|one| (one.id, one)).collect(),
-        fill_limit: api.fill_limit,
+        fileservers: all.into_iter().map(|fileserver| (fileserver.id, fileserver)).collect(),
+        fill_limit: api.max_utilization,
         ..FleetView::default()
     };
     for flow in flows::all(&api.db).await? {
@@ -121,11 +124,11 @@ async fn view(api: &Api) -> Result<FleetView, Problem> {
     Ok(view)
 }
 
-/// Which fileservers are asked about.
+/// Query parameters of the drain list.
 #[derive(Debug, serde::Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Asked {
-    /// Names, with commas between; none: all that are being emptied.
+pub struct DrainQuery {
+    /// Comma-separated fileserver names. Defaults to all fileservers being evacuated.
     #[serde(default)]
     fileservers: String,
 }
@@ -133,45 +136,45 @@ pub struct Asked {
 /// `GET /api/v1/drains`
 ///
 /// # Errors
-/// When there is no such fileserver, or the engine fails.
-pub async fn list(State(api): State<Api>, Query(asked): Query<Asked>) -> Answer<DrainList> {
-    let mut wanted = Vec::new();
-    for name in asked.fileservers.split_terminator(',') {
-        wanted.push(find(&api, name).await?.id);
+/// Fails if a fileserver does not exist, or on a database error.
+pub async fn list(State(api): State<ApiState>, Query(query): Query<DrainQuery>) -> ApiResult<DrainList> {
+    let mut ids = Vec::new();
+    for name in query.fileservers.split_terminator(',') {
+        ids.push(find(&api, name).await?.id);
     }
     let (mut rows, now) = (Vec::new(), api.db.now().await?);
     for drain in drains::all(&api.db).await? {
-        if wanted.is_empty() || wanted.contains(&drain.id) {
+        if ids.is_empty() || ids.contains(&drain.id) {
             rows.push(row(&api, drain, now).await?);
         }
     }
     Ok(Json(DrainList { drains: rows }))
 }
 
-async fn row(api: &Api, drain: Drain, now: Millis) -> Result<DrainRow, Problem> {
-    let (left, bytes) = api.sampler.held(&api.db, drain.id).await?;
-    let (_, told) = progress(&drain, &api.sampler.courses.looks(&drain, now), now);
-    let [seconds_left, least_seconds_left, most_seconds_left] = in_seconds(told.filter(|_| left > 0));
+async fn row(api: &ApiState, drain: Drain, now: Millis) -> Result<DrainDetails, ApiError> {
+    let (left, bytes) = api.sampler.usage(&api.db, drain.id).await?;
+    let (_, estimate) = progress(&drain, &api.sampler.drain_history.samples(&drain, now), now);
+    let [seconds_left, least_seconds_left, most_seconds_left] = forecast_seconds(estimate.filter(|_| left > 0));
     let mut blockers = Vec::new();
     if drain.lost_at.is_none() {
         let online = drain.health == Health::Online.as_str();
-        blockers.extend(silent(&drain.name, online));
+        blockers.extend(unreachable_blocker(&drain.name, online));
         if left > 0 {
-            blockers.extend(retained(api, drain.id, &drain.name).await?);
+            blockers.extend(retention_blocker(api, drain.id, &drain.name).await?);
         }
     }
-    let (repairs, binds) = if left > 0 { repairs(api, drain.id).await? } else { (Vec::new(), None) };
-    blockers.extend(repairs);
-    Ok(DrainRow {
-        binds,
+    let (repair_blockers, bottleneck) = if left > 0 { repair_blockers(api, drain.id).await? } else { (Vec::new(), None) };
+    blockers.extend(repair_blockers);
+    Ok(DrainDetails {
+        bottleneck,
         done: drain.is_done(left),
         name: drain.name,
         since: drain.since,
         replicas: drain.replicas.max(left),
         left,
         seconds_left,
-        least_seconds_left,
-        most_seconds_left,
+        min_seconds_left: least_seconds_left,
+        max_seconds_left: most_seconds_left,
         bytes,
         processes: drain.processes,
         lost: drain.lost_at.is_some(),
@@ -180,44 +183,46 @@ async fn row(api: &Api, drain: Drain, now: Millis) -> Result<DrainRow, Problem> 
     })
 }
 
-/// What would be in the way if a fileserver were to be emptied now.
-async fn in_the_way(
-    api: &Api,
+/// Returns the blockers that an evacuation started now would have.
+async fn find_blockers(
+    api: &ApiState,
     id: FileserverId,
     name: &str,
     health: Health,
-) -> Result<Vec<Blocker>, Problem> {
-    let mut all: Vec<Blocker> = silent(name, health == Health::Online).into_iter().collect();
-    all.extend(retained(api, id, name).await?);
-    all.extend(repairs(api, id).await?.0);
+) -> Result<Vec<DrainBlocker>, ApiError> {
+    let mut all: Vec<DrainBlocker> = unreachable_blocker(name, health == Health::Online).into_iter().collect();
+    all.extend(retention_blocker(api, id, name).await?);
+    all.extend(repair_blockers(api, id).await?.0);
     Ok(all)
 }
 
-fn silent(name: &str, online: bool) -> Option<Blocker> {
-    let why = "does not answer: nothing of it can be taken away, and nobody knows what runs there";
-    (!online).then(|| Blocker { subject: name.to_owned(), why: why.to_owned() })
+fn unreachable_blocker(name: &str, online: bool) -> Option<DrainBlocker> {
+    let why = "unreachable: its replicas cannot be removed and its running processes are unknown";
+    (!online).then(|| DrainBlocker { subject: name.to_owned(), reason: why.to_owned() })
 }
 
-/// Repairs that cannot start, or that fail; and the limit that most of the others wait for.
-async fn repairs(api: &Api, id: FileserverId) -> Result<(Vec<Blocker>, Option<String>), Problem> {
-    let found = api.sampler.blocking(&api.db, id, LOOKED_AT).await?;
-    let binds = forecasts::binding(found.iter().filter_map(|one| one.deferral.as_ref()));
-    Ok((found.into_iter().filter_map(blocker).take(NAMED).collect(), binds))
+/// Returns the repairs that are blocked or failing, and the limit that defers most of the others.
+async fn repair_blockers(api: &ApiState, id: FileserverId) -> Result<(Vec<DrainBlocker>, Option<String>), ApiError> {
+    let found = api.sampler.blocking(&api.db, id, MAX_FINDINGS_SCANNED).await?;
+    let bottleneck = forecasts::bottleneck_limit(found.iter().filter_map(|fileserver| fileserver.deferral.as_ref()));
+    Ok((found.into_iter().filter_map(blocker).take(MAX_BLOCKERS).collect(), bottleneck))
 }
 
-/// What waits for no repair: copies that may be asked back. A lost fileserver's are forgotten without that.
-async fn retained(api: &Api, id: FileserverId, name: &str) -> Result<Option<Blocker>, Problem> {
-    let copies = drains::removed(&api.db, id).await?;
+/// Reports replicas of removed repositories that are retained for undelete. They do not block a
+/// lost fileserver.
+async fn retention_blocker(api: &ApiState, id: FileserverId, name: &str) -> Result<Option<DrainBlocker>, ApiError> {
+    let copies = drains::count_removed(&api.db, id).await?;
     let why = || {
-        let copies = counted(copies, "copy");
-        format!("{copies} of removed repositories, kept until the retention of removals-finish is over")
+        let copies = format_count(copies, "copy");
+        format!("{copies} of removed repositories, kept until the removals-finish retention period ends")
     };
-    Ok((copies > 0).then(|| Blocker { subject: name.to_owned(), why: why() }))
+    Ok((copies > 0).then(|| DrainBlocker { subject: name.to_owned(), reason: why() }))
 }
 
-/// What a person may do something about; limits and turns pass by themselves, and what fails again and again does not.
-fn blocker(found: drains::Blocking) -> Option<Blocker> {
-    let passing = |why: &Deferral| {
+/// Returns a blocker if the finding needs an operator. Limits and cooldowns clear by themselves;
+/// repeated failures do not.
+fn blocker(found: drains::DrainBlocker) -> Option<DrainBlocker> {
+    let is_transient = |why: &Deferral| {
         matches!(
             why,
             Deferral::RepositoryBusy
@@ -226,116 +231,119 @@ fn blocker(found: drains::Blocking) -> Option<Blocker> {
                 | Deferral::RackAtLimit { .. }
                 | Deferral::FleetAtLimit { .. }
                 | Deferral::CoolingDown { .. }
-                | Deferral::Ripening { .. }
+                | Deferral::AwaitingConfirmation { .. }
         )
     };
-    let fails = found.failure.map(|said| {
-        let colon = if said.is_empty() { "" } else { ": " };
-        format!("its attempts fail{colon}{said}")
+    let fails = found.failure.map(|last_error| {
+        let colon = if last_error.is_empty() { "" } else { ": " };
+        format!("attempts are failing{colon}{last_error}")
     });
     let why = match found.deferral {
-        Some(why) if passing(&why) && found.state != "stuck" => fails?,
+        Some(why) if is_transient(&why) && found.state != "stuck" => fails?,
         Some(why) => why.to_string(),
         None => fails.unwrap_or_else(|| format!("{} ({})", found.state, found.goal)),
     };
-    Some(Blocker { subject: format!("repository {}", found.repository), why })
+    Some(DrainBlocker { subject: format!("repository {}", found.repository), reason: why })
 }
 
 /// `POST /api/v1/fileservers/{name}/lost`
 ///
 /// # Errors
-/// When there is no such fileserver, it answers, or the engine fails.
+/// Fails if the fileserver does not exist or is online, or on a database error.
 pub async fn lost(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<Confirmed>,
-) -> Answer<Changed> {
-    let one = find(&api, &name).await?;
-    if one.health == Health::Online {
-        return Err(Problem::unsafe_now(format!("fileserver {} answers: it is not lost", one.name))
-            .hint("`trued fileserver evacuate` empties one that answers"));
+    Json(request): Json<ChangeRequest>,
+) -> ApiResult<ChangeResponse> {
+    let fileserver = find(&api, &name).await?;
+    if fileserver.health == Health::Online {
+        return Err(ApiError::unsafe_now(format!("cannot mark fileserver {} as lost: it is online", fileserver.name))
+            .hint("use `trued fileserver evacuate` for an online fileserver"));
     }
-    if ask.dry_run {
-        let (held, _) = drains::held(&api.db, one.id).await?;
+    if request.dry_run {
+        let (replica_count, _) = drains::replica_usage(&api.db, fileserver.id).await?;
         let message = format!(
-            "{} would never be asked again; its {held} replicas would be forgotten as others suffice",
-            one.name
+            "{} would be marked lost; its {replica_count} replicas would be forgotten once re-replicated",
+            fileserver.name
         );
-        return Ok(Json(Changed { message, changed: false }));
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    let detail = serde_json::json!({ "was": one.intent });
-    let db = noting(&api, &who, "fileserver.lost", &one.name, ask.reason.as_deref(), detail);
-    // Nothing is proven: it is gone, whether others have room or not.
-    let done: Result<(), Infeasible> = drains::evacuate(&db, &[one.id], true, true, |_, _| Ok(())).await?;
-    done.map_err(|why| Problem::failed(why.to_string()))?;
+    let detail = serde_json::json!({ "was": fileserver.intent });
+    let db = with_audit(&api, &operator, "fileserver.lost", &fileserver.name, request.reason.as_deref(), detail);
+    // Skip the feasibility check: the fileserver is gone whether or not the others have space.
+    let done: Result<(), InfeasibleEvacuation> = drains::evacuate(&db, &[fileserver.id], true, true, |_, _| Ok(())).await?;
+    done.map_err(|why| ApiError::failed(why.to_string()))?;
     (api.hooks.evaluate)(&["replicas-suffice".to_owned()]);
-    let message = format!("fileserver {} is lost: its replicas are forgotten as others suffice", one.name);
-    Ok(Json(Changed { message, changed: true }))
+    let message = format!("fileserver {} marked lost: its replicas will be forgotten once re-replicated", fileserver.name);
+    Ok(Json(ChangeResponse { message, changed: true }))
 }
 
 /// `POST /api/v1/fileservers/{name}/accept-empty`
 ///
 /// # Errors
-/// When there is no such fileserver, its root is not another one, or the engine fails.
+/// Fails if the fileserver does not exist, if its storage root has not changed, or on a database
+/// error.
 pub async fn accept_empty(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<Confirmed>,
-) -> Answer<Changed> {
-    let one = find(&api, &name).await?;
-    if one.empty_since.is_none() {
-        return Err(Problem::refused(format!(
-            "fileserver {}: its root is the one that held its replicas",
-            one.name
+    Json(request): Json<ChangeRequest>,
+) -> ApiResult<ChangeResponse> {
+    let fileserver = find(&api, &name).await?;
+    if fileserver.empty_since.is_none() {
+        return Err(ApiError::refused(format!(
+            "fileserver {}: its storage root has not changed",
+            fileserver.name
         )));
     }
-    let (held, bytes) = drains::held(&api.db, one.id).await?;
-    if ask.dry_run {
-        let message = format!("{held} replicas of {} would be made anew ({})", one.name, show_size(bytes));
-        return Ok(Json(Changed { message, changed: false }));
+    let (replica_count, bytes) = drains::replica_usage(&api.db, fileserver.id).await?;
+    if request.dry_run {
+        let message = format!("{replica_count} replicas on {} would be rebuilt ({})", fileserver.name, format_size(bytes));
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    // Before it: it is many transactions, and whoever breaks off amid them has changed something.
-    let detail = serde_json::json!({ "replicas": held });
-    record(&api, &who, "fileserver.accept-empty", &one.name, ask.reason.as_deref(), detail).await?;
-    let marked = drains::accept_empty(&api.db, one.id).await?;
+    // Write the audit entry first: the change spans many transactions and may be interrupted
+    // partway.
+    let detail = serde_json::json!({ "replicas": replica_count });
+    record_audit(&api, &operator, "fileserver.accept-empty", &fileserver.name, request.reason.as_deref(), detail).await?;
+    let marked = drains::accept_empty(&api.db, fileserver.id).await?;
     (api.hooks.evaluate)(&["replicas-match".to_owned()]);
     let message =
-        format!("fileserver {}: its new root is accepted, {marked} replicas are made anew", one.name);
-    Ok(Json(Changed { message, changed: true }))
+        format!("fileserver {}: new storage root accepted, rebuilding {marked} replicas", fileserver.name);
+    Ok(Json(ChangeResponse { message, changed: true }))
 }
 
-/// Retires one that holds nothing.
+/// Checks that a fileserver stores no replicas and can be retired.
 ///
 /// # Errors
-/// When it holds a replica (`unsafe`), or the engine fails.
-pub async fn may_retire(api: &Api, one: &Fileserver) -> Result<(), Problem> {
-    let (held, _) = drains::held(&api.db, one.id).await?;
-    if held == 0 {
+/// Fails if it still stores a replica (`unsafe`), or on a database error.
+pub async fn ensure_retirable(api: &ApiState, fileserver: &Fileserver) -> Result<(), ApiError> {
+    let (replica_count, _) = drains::replica_usage(&api.db, fileserver.id).await?;
+    if replica_count == 0 {
         return Ok(());
     }
-    Err(Problem::unsafe_now(format!("fileserver {} still holds {held} replicas", one.name))
-        .hint(format!("trued fileserver evacuate {} --watch, then retire it", one.name)))
+    Err(ApiError::unsafe_now(format!("fileserver {} still stores {replica_count} replicas", fileserver.name))
+        .hint(format!("trued fileserver evacuate {} --watch, then retire it", fileserver.name)))
 }
 
-/// How far a drain is, in percent, and when it will be over, from how it went; none: nothing went yet, or all did.
+/// Returns a drain's progress in percent and a forecast of its end. There is no forecast if no
+/// replica has moved yet or all have.
 #[must_use]
-pub fn progress(drain: &Drain, looks: &[Look], now: Millis) -> (i64, Option<Forecast>) {
+pub fn progress(drain: &Drain, samples: &[BacklogSample], now: Millis) -> (i64, Option<Forecast>) {
     let total = drain.replicas.max(drain.left).max(1);
-    ((total - drain.left) * 100 / total, forecast(looks, now, 0))
+    ((total - drain.left) * 100 / total, forecast(samples, now, 0))
 }
 
-/// What is foretold, in seconds: most likely, at the least, at the most.
+/// Converts a forecast to seconds: likely, minimum and maximum.
 #[must_use]
-pub fn in_seconds(told: Option<Forecast>) -> [Option<i64>; 3] {
-    let all = [told.map(|told| told.likely), told.map(|told| told.least), told.and_then(|told| told.most)];
+pub fn forecast_seconds(estimate: Option<Forecast>) -> [Option<i64>; 3] {
+    let all = [estimate.map(|estimate| estimate.likely), estimate.map(|estimate| estimate.earliest), estimate.and_then(|estimate| estimate.most)];
     all.map(|time| time.map(|time| time / 1_000))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::course::Courses;
+    use super::history::DrainHistory;
     use super::*;
 
     pub(super) fn drain() -> Drain {
@@ -356,35 +364,35 @@ mod tests {
 
     // Case 8: a drain is not complete while something runs there.
     #[test]
-    fn a_drain_is_done_only_when_a_later_status_says_that_nothing_runs() {
+    fn drain_is_done_only_after_idle_status() {
         assert!(drain().is_done(0));
         assert!(!Drain { processes: 1, ..drain() }.is_done(0));
         assert!(
             !Drain { seen_at: Some(4_000), ..drain() }.is_done(0),
-            "that was before the last replica went"
+            "the status predates the last replica's removal"
         );
-        assert!(!Drain { health: "offline".into(), ..drain() }.is_done(0), "nobody knows what runs there");
+        assert!(!Drain { health: "offline".into(), ..drain() }.is_done(0), "running processes are unknown");
         assert!(!drain().is_done(1) && !Drain { left: 1, ..drain() }.is_done(0));
         let lost = Drain { health: "offline".into(), lost_at: Some(1), ..drain() };
         assert!(lost.is_done(0));
     }
 
     #[test]
-    fn progress_is_in_percent_with_the_time_that_is_left_at_the_rate_so_far() {
-        let progress = |drain: &Drain| progress(drain, &Courses::default().looks(drain, 61_000), 61_000);
-        let (percent, told) = progress(&Drain { left: 100, ..drain() });
-        let told = told.unwrap();
-        assert_eq!((percent, told.likely), (50, 60_000));
-        assert!(told.least < 45_000 && told.most.is_some_and(|most| most > 90_000), "one look says little");
+    fn progress_reports_percent_and_time_left() {
+        let progress = |drain: &Drain| progress(drain, &DrainHistory::default().samples(drain, 61_000), 61_000);
+        let (percent, estimate) = progress(&Drain { left: 100, ..drain() });
+        let estimate = estimate.unwrap();
+        assert_eq!((percent, estimate.likely), (50, 60_000));
+        assert!(estimate.earliest < 45_000 && estimate.most.is_some_and(|most| most > 90_000), "a single sample gives a wide range");
         assert_eq!(progress(&Drain { left: 200, ..drain() }), (0, None));
         assert_eq!(progress(&drain()), (100, None));
-        let [likely, least, most] = in_seconds(Some(told));
+        let [likely, least, most] = forecast_seconds(Some(estimate));
         assert!(likely == Some(60) && least < likely && most > likely, "{least:?} to {most:?}");
     }
 
     #[test]
-    fn what_passes_by_itself_is_no_blocker() {
-        let found = |state: &str, deferral| drains::Blocking {
+    fn transient_deferral_is_not_a_blocker() {
+        let found = |state: &str, deferral| drains::DrainBlocker {
             repository: "big".into(),
             goal: "replicas-suffice".into(),
             state: state.into(),
@@ -395,15 +403,15 @@ mod tests {
         let full = Deferral::NotEnoughSpace { needed: 5, placeable: 1 };
         let named = blocker(found("waiting", Some(full))).unwrap();
         assert_eq!(
-            (named.subject.as_str(), named.why.as_str()),
+            (named.subject.as_str(), named.reason.as_str()),
             ("repository big", "needs 5 B, 1 B can be placed")
         );
-        assert_eq!(blocker(found("held", None)).unwrap().why, "held (replicas-suffice)");
+        assert_eq!(blocker(found("held", None)).unwrap().reason, "held (replicas-suffice)");
     }
 
     #[test]
-    fn what_fails_is_a_blocker_with_its_last_error_though_it_will_be_tried_again() {
-        let found = |failure: &str, deferral| drains::Blocking {
+    fn failing_repair_is_a_blocker_with_last_error() {
+        let found = |failure: &str, deferral| drains::DrainBlocker {
             repository: "big".into(),
             goal: "replicas-suffice".into(),
             state: "waiting".into(),
@@ -411,10 +419,10 @@ mod tests {
             failure: Some(failure.into()),
         };
         let waits = Some(Deferral::CoolingDown { until: Some(9) });
-        let why = |found| blocker(found).unwrap().why;
-        assert_eq!(why(found("the disk is read-only", waits)), "its attempts fail: the disk is read-only");
-        assert_eq!(why(found("", None)), "its attempts fail");
+        let why = |found| blocker(found).unwrap().reason;
+        assert_eq!(why(found("the disk is read-only", waits)), "attempts are failing: the disk is read-only");
+        assert_eq!(why(found("", None)), "attempts are failing");
         let full = Some(Deferral::NotEnoughSpace { needed: 5, placeable: 1 });
-        assert_eq!(why(found("no room", full)), "needs 5 B, 1 B can be placed", "what it waits for now");
+        assert_eq!(why(found("no room", full)), "needs 5 B, 1 B can be placed", "the current deferral takes precedence");
     }
 }

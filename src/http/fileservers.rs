@@ -1,17 +1,18 @@
-//! Fileservers: lists, one, a new one, intents.
+//! Endpoints that list, show and add fileservers and set their intent or URL. Also contains the
+//! audit log helpers.
 
-use super::problem::{Answer, LONGEST_REASON, Problem, did_you_mean};
-use super::shapes::{
-    AddFileserver, Changed, Enrolled, Evacuate, FileserverList, FileserverRow, FileserverShown, SetIntent,
-    SetUrl,
+use super::error::{ApiResult, MAX_REASON_BYTES, ApiError, did_you_mean};
+use super::types::{
+    AddFileserverRequest, ChangeResponse, FleetMembership, EvacuateRequest, FileserverList, FileserverSummary, FileserverDetails, SetIntentRequest,
+    SetUrlRequest,
 };
-use super::state::Api;
-use super::{drains, parts, status};
-use crate::database::audit::{self, Change};
+use super::state::ApiState;
+use super::{drains, components, status};
+use crate::database::audit::{self, AuditEvent};
 use crate::database::{Database, fileservers, report};
-use crate::model::amount::cut;
+use crate::model::humanize::truncate;
 use crate::model::fleet::{Fileserver, Intent};
-use crate::model::grant::{Part, Role};
+use crate::model::grant::{Component, Role};
 use crate::model::id::FileserverId;
 use crate::model::operator::Operator;
 use axum::Json;
@@ -21,217 +22,219 @@ use std::collections::BTreeMap;
 /// `GET /api/v1/fileservers`
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn list(State(api): State<Api>) -> Answer<FileserverList> {
+/// Fails on a database error.
+pub async fn list(State(api): State<ApiState>) -> ApiResult<FileserverList> {
     let all = fileservers::all(&api.db).await?;
     Ok(Json(FileserverList { fileservers: status::rows(&api, &all).await? }))
 }
 
-/// All fileservers with all that is known of each.
+/// Returns the details of all fileservers.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn all(api: &Api) -> Result<Vec<FileserverShown>, Problem> {
+/// Fails on a database error.
+pub async fn all(api: &ApiState) -> Result<Vec<FileserverDetails>, ApiError> {
     let all = fileservers::all(&api.db).await?;
-    known(api, all).await
+    load_details(api, all).await
 }
 
 /// `GET /api/v1/fileservers/{name}`
 ///
 /// # Errors
-/// When there is no such fileserver, or the engine fails.
-pub async fn show(State(api): State<Api>, Path(name): Path<String>) -> Answer<FileserverShown> {
-    let one = find(&api, &name).await?;
-    Ok(Json(shown(&api, one).await?))
+/// Fails if the fileserver does not exist, or on a database error.
+pub async fn show(State(api): State<ApiState>, Path(name): Path<String>) -> ApiResult<FileserverDetails> {
+    let fileserver = find(&api, &name).await?;
+    Ok(Json(details(&api, fileserver).await?))
 }
 
-/// One fileserver with all that is known.
+/// Returns the details of one fileserver.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn shown(api: &Api, one: Fileserver) -> Result<FileserverShown, Problem> {
-    let shown = known(api, vec![one]).await?.pop();
-    shown.ok_or_else(|| Problem::failed("a fileserver went away while it was read"))
+/// Fails on a database error.
+pub async fn details(api: &ApiState, fileserver: Fileserver) -> Result<FileserverDetails, ApiError> {
+    let details = load_details(api, vec![fileserver]).await?.pop();
+    details.ok_or_else(|| ApiError::failed("the fileserver was removed during the request"))
 }
 
-async fn known(api: &Api, all: Vec<Fileserver>) -> Result<Vec<FileserverShown>, Problem> {
+async fn load_details(api: &ApiState, all: Vec<Fileserver>) -> Result<Vec<FileserverDetails>, ApiError> {
     let rows = status::rows(api, &all).await?;
     let findings: BTreeMap<_, _> = report::backlog::by_fileserver(&api.db).await?.into_iter().collect();
-    let count = |one: &Fileserver| findings.get(&one.id.0).copied().unwrap_or(0);
-    Ok(all.into_iter().zip(rows).map(|(one, row)| told(count(&one), one, row)).collect())
+    let count = |fileserver: &Fileserver| findings.get(&fileserver.id.0).copied().unwrap_or(0);
+    Ok(all.into_iter().zip(rows).map(|(fileserver, row)| build_details(count(&fileserver), fileserver, row)).collect())
 }
 
-fn told(findings: i64, one: Fileserver, row: FileserverRow) -> FileserverShown {
-    FileserverShown {
+fn build_details(findings: i64, fileserver: Fileserver, row: FileserverSummary) -> FileserverDetails {
+    FileserverDetails {
         row,
         findings,
-        url: one.url,
-        health_since: one.health_since,
-        offline_ms: one.offline_ms,
-        empty_since: one.empty_since,
-        capacity: one.capacity,
-        load: one.load,
-        processes: one.processes,
-        long_reads: one.long_reads,
-        agent_version: one.agent_version,
-        git_version: one.git_version,
-        seen_at: one.seen_at,
+        url: fileserver.url,
+        health_since: fileserver.health_since,
+        offline_ms: fileserver.offline_ms,
+        empty_since: fileserver.empty_since,
+        capacity: fileserver.capacity,
+        load: fileserver.load,
+        processes: fileserver.processes,
+        long_reads: fileserver.long_reads,
+        agent_version: fileserver.agent_version,
+        git_version: fileserver.git_version,
+        seen_at: fileserver.seen_at,
     }
 }
 
-/// A fileserver by name or number; what is the name of one is no number, as names may be digits alone.
+/// Finds a fileserver by name or ID. Names take precedence because they may consist of digits.
 ///
 /// # Errors
-/// When there is none, with the nearest name, or the engine fails.
-pub async fn find(api: &Api, name: &str) -> Result<Fileserver, Problem> {
+/// Fails if there is no match (suggesting a similar name), or on a database error.
+pub async fn find(api: &ApiState, name: &str) -> Result<Fileserver, ApiError> {
     let all = fileservers::all(&api.db).await?;
-    if let Some(one) = called(&all, name) {
-        return Ok(one.clone());
+    if let Some(fileserver) = match_name_or_id(&all, name) {
+        return Ok(fileserver.clone());
     }
-    let problem = Problem::not_found(format!("there is no fileserver {name:?}"));
-    Err(match did_you_mean(name, all.iter().map(|one| one.name.as_str())) {
+    let problem = ApiError::not_found(format!("fileserver {name:?} not found"));
+    Err(match did_you_mean(name, all.iter().map(|fileserver| fileserver.name.as_str())) {
         Some(hint) => problem.hint(hint),
-        None => problem.hint("`trued fileserver list` names them"),
+        None => problem.hint("list fileservers with `trued fileserver list`"),
     })
 }
 
-/// A fileserver by its number alone, where a number is meant: the name of another may be the same digits.
+/// Finds a fileserver by ID only, ignoring names that consist of the same digits.
 ///
 /// # Errors
-/// When there is none, or the engine fails.
-pub async fn numbered(api: &Api, id: FileserverId) -> Result<Fileserver, Problem> {
-    let found = fileservers::all(&api.db).await?.into_iter().find(|one| one.id == id);
-    found.ok_or_else(|| Problem::not_found(format!("there is no fileserver with the number {id}")))
+/// Fails if there is no match, or on a database error.
+pub async fn find_by_id(api: &ApiState, id: FileserverId) -> Result<Fileserver, ApiError> {
+    let found = fileservers::all(&api.db).await?.into_iter().find(|fileserver| fileserver.id == id);
+    found.ok_or_else(|| ApiError::not_found(format!("no fileserver has ID {id}")))
 }
 
-fn called<'a>(all: &'a [Fileserver], name: &str) -> Option<&'a Fileserver> {
-    let numbered = || {
+fn match_name_or_id<'a>(all: &'a [Fileserver], name: &str) -> Option<&'a Fileserver> {
+    let find_by_id = || {
         let id = name.parse().ok().map(FileserverId)?;
-        all.iter().find(|one| one.id == id)
+        all.iter().find(|fileserver| fileserver.id == id)
     };
-    all.iter().find(|one| one.name == name).or_else(numbered)
+    all.iter().find(|fileserver| fileserver.name == name).or_else(find_by_id)
 }
 
 /// `POST /api/v1/fileservers`
 ///
 /// # Errors
-/// When a name or key is not one, the name is taken, or the engine fails.
-pub async fn add(State(api): State<Api>, who: Operator, Json(ask): Json<AddFileserver>) -> Answer<Enrolled> {
-    parts::check_name("a fileserver", &ask.name)?;
-    parts::check_name("a rack", &ask.rack)?;
-    let url = address(&ask.url)?;
-    let part = Part {
-        id: ask.name.clone(),
-        name: ask.name.clone(),
+/// Fails if a name or the key is invalid, if the name is taken, or on a database error.
+pub async fn add(State(api): State<ApiState>, operator: Operator, Json(request): Json<AddFileserverRequest>) -> ApiResult<FleetMembership> {
+    components::check_name("a fileserver", &request.name)?;
+    components::check_name("a rack", &request.rack)?;
+    let url = normalize_url(&request.url)?;
+    let component = Component {
+        id: request.name.clone(),
+        name: request.name.clone(),
         role: Role::Agent,
-        public_key: ask.public_key.clone(),
+        public_key: request.public_key.clone(),
     };
-    parts::check_key(&part)?;
-    if !ask.dry_run {
-        let detail = serde_json::json!({ "rack": ask.rack, "url": url });
-        let db = noting(&api, &who, "fileserver.add", &ask.name, ask.reason.as_deref(), detail);
-        fileservers::enrol(&db, &ask.name, &ask.rack, url, &part).await?;
+    components::check_key(&component)?;
+    if !request.dry_run {
+        let detail = serde_json::json!({ "rack": request.rack, "url": url });
+        let db = with_audit(&api, &operator, "fileserver.add", &request.name, request.reason.as_deref(), detail);
+        fileservers::enroll(&db, &request.name, &request.rack, url, &component).await?;
     }
-    Ok(Json(parts::enrolled(&api, Some(api.checksum_key.clone())).await?))
+    Ok(Json(components::fleet_membership(&api, Some(api.checksum_key.clone())).await?))
 }
 
-/// An agent's address, as it is kept.
-fn address(text: &str) -> Result<&str, Problem> {
+/// Validates and normalizes an agent URL.
+fn normalize_url(text: &str) -> Result<&str, ApiError> {
     let url = text.trim_end_matches('/');
     if url.starts_with("http://") || url.starts_with("https://") {
         return Ok(url);
     }
-    Err(Problem::bad_request(format!("{url:?} is not an address such as http://10.0.0.7:7100")))
+    Err(ApiError::bad_request(format!("invalid URL {url:?}; expected a URL such as http://10.0.0.7:7100")))
 }
 
-/// `PUT /api/v1/fileservers/{name}/url`: its agent moved, or was never where somebody said.
+/// `PUT /api/v1/fileservers/{name}/url`: changes the address of the fileserver's agent.
 ///
 /// # Errors
-/// When there is no such fileserver, that is no address, or the engine fails.
+/// Fails if the fileserver does not exist, if the URL is invalid, or on a database error.
 pub async fn set_url(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<SetUrl>,
-) -> Answer<Changed> {
-    let will = address(&ask.url)?;
-    let one = find(&api, &name).await?;
-    let (name, was) = (one.name, one.url);
-    if was == will {
-        let message = format!("the agent of {name} is asked at {will} already");
-        return Ok(Json(Changed { message, changed: false }));
+    Json(request): Json<SetUrlRequest>,
+) -> ApiResult<ChangeResponse> {
+    let new_value = normalize_url(&request.url)?;
+    let fileserver = find(&api, &name).await?;
+    let (name, old_value) = (fileserver.name, fileserver.url);
+    if old_value == new_value {
+        let message = format!("the agent URL of {name} is {new_value} already");
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    if ask.dry_run {
-        let message = format!("the agent of {name} would be asked at {will} instead of {was}");
-        return Ok(Json(Changed { message, changed: false }));
+    if request.dry_run {
+        let message = format!("the agent URL of {name} would be set to {new_value} instead of {old_value}");
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    let detail = serde_json::json!({ "was": was, "is": will });
-    let db = noting(&api, &who, "fileserver.set", &name, ask.reason.as_deref(), detail);
-    fileservers::set_url(&db, one.id, will).await?;
-    let message = format!("the agent of {name} is asked at {will} instead of {was}");
-    Ok(Json(Changed { message, changed: true }))
+    let detail = serde_json::json!({ "was": old_value, "is": new_value });
+    let db = with_audit(&api, &operator, "fileserver.set", &name, request.reason.as_deref(), detail);
+    fileservers::set_url(&db, fileserver.id, new_value).await?;
+    let message = format!("the agent URL of {name} is now {new_value} instead of {old_value}");
+    Ok(Json(ChangeResponse { message, changed: true }))
 }
 
 /// `PUT /api/v1/fileservers/{name}/intent`
 ///
 /// # Errors
-/// When there is no such fileserver, it cannot be as things stand (`unsafe`), or the engine fails.
+/// Fails if the fileserver does not exist, if the change is currently `unsafe`, or on a database
+/// error.
 pub async fn set_intent(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<SetIntent>,
-) -> Answer<Changed> {
-    let one = find(&api, &name).await?;
-    if ask.intent == Intent::Evacuate {
-        let ask = Evacuate { fileservers: vec![one.name], reason: ask.reason, dry_run: ask.dry_run };
-        return Ok(Json(drains::evacuate(&api, &who, &ask).await?));
+    Json(request): Json<SetIntentRequest>,
+) -> ApiResult<ChangeResponse> {
+    let fileserver = find(&api, &name).await?;
+    if request.intent == Intent::Evacuate {
+        let request = EvacuateRequest { fileservers: vec![fileserver.name], reason: request.reason, dry_run: request.dry_run };
+        return Ok(Json(drains::evacuate(&api, &operator, &request).await?));
     }
-    if ask.intent == Intent::Retire {
-        drains::may_retire(&api, &one).await?;
+    if request.intent == Intent::Retire {
+        drains::ensure_retirable(&api, &fileserver).await?;
     }
-    let (name, was, will) = (one.name, one.intent, ask.intent);
-    if was == will {
-        let message = format!("fileserver {name} is to {will} already");
-        return Ok(Json(Changed { message, changed: false }));
+    let (name, old_value, new_value) = (fileserver.name, fileserver.intent, request.intent);
+    if old_value == new_value {
+        let message = format!("fileserver {name} is set to {new_value} already");
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    if ask.dry_run {
-        let message = format!("fileserver {name} would go from {was} to {will}");
-        return Ok(Json(Changed { message, changed: false }));
+    if request.dry_run {
+        let message = format!("fileserver {name} would change from {old_value} to {new_value}");
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    let detail = serde_json::json!({ "was": was, "is": will });
-    let db = noting(&api, &who, &format!("fileserver.{will}"), &name, ask.reason.as_deref(), detail);
-    fileservers::set_intent(&db, one.id, will).await?;
-    Ok(Json(Changed { message: format!("fileserver {name} goes from {was} to {will}"), changed: true }))
+    let detail = serde_json::json!({ "was": old_value, "is": new_value });
+    let db = with_audit(&api, &operator, &format!("fileserver.{new_value}"), &name, request.reason.as_deref(), detail);
+    fileservers::set_intent(&db, fileserver.id, new_value).await?;
+    Ok(Json(ChangeResponse { message: format!("fileserver {name} changed from {old_value} to {new_value}"), changed: true }))
 }
 
-/// The database for one change that is one transaction: who makes it and why is kept with it, or it is not made.
+/// Returns a database handle for a single-transaction change. The change and its audit entry commit
+/// together or not at all.
 #[must_use]
-pub fn noting(
-    api: &Api,
-    who: &Operator,
-    what: &str,
+pub fn with_audit(
+    api: &ApiState,
+    operator: &Operator,
+    action: &str,
     subject: &str,
     reason: Option<&str>,
     detail: serde_json::Value,
 ) -> Database {
-    let reason = reason.map(|reason| cut(reason, LONGEST_REASON));
-    api.db.noting(&Change { who: &who.name, what, subject, reason: reason.as_deref(), detail })
+    let reason = reason.map(|reason| truncate(reason, MAX_REASON_BYTES));
+    api.db.with_audit(&AuditEvent { actor: &operator.name, action, subject, reason: reason.as_deref(), detail })
 }
 
-/// Keeps who changed what and why, after a change of which some is known only then.
+/// Writes an audit entry separately, for a change whose details are known only afterwards.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn record(
-    api: &Api,
-    who: &Operator,
-    what: &str,
+/// Fails on a database error.
+pub async fn record_audit(
+    api: &ApiState,
+    operator: &Operator,
+    action: &str,
     subject: &str,
     reason: Option<&str>,
     detail: serde_json::Value,
-) -> Result<(), Problem> {
-    let reason = reason.map(|reason| cut(reason, LONGEST_REASON));
-    let change = Change { who: &who.name, what, subject, reason: reason.as_deref(), detail };
+) -> Result<(), ApiError> {
+    let reason = reason.map(|reason| truncate(reason, MAX_REASON_BYTES));
+    let change = AuditEvent { actor: &operator.name, action, subject, reason: reason.as_deref(), detail };
     Ok(audit::append(&api.db, &change).await?)
 }

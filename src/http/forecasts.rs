@@ -1,80 +1,82 @@
-//! When goals will be met again, and which limit binds.
+//! Forecasts when goals will be met and identifies the limit that is the bottleneck.
 
-use super::shapes::ForecastRow;
-use super::state::Api;
+use super::types::GoalForecast;
+use super::state::ApiState;
 use crate::database;
 use crate::database::report::backlog::{self, BacklogFilter, BacklogRow};
-use crate::database::report::course;
+use crate::database::report::trend;
 use crate::model::Millis;
 use crate::model::finding::Deferral;
-use crate::model::forecast::{Forecast, Look, forecast};
-use crate::model::goal::Mode;
+use crate::model::forecast::{Forecast, BacklogSample, forecast};
+use crate::model::goal::GoalMode;
 
-/// So many findings at most are looked at one by one: among more, some go.
-const FEW: i64 = 100;
+/// Findings are inspected individually only up to this count. In a larger set some are assumed to
+/// make progress.
+const MAX_INSPECTED_FINDINGS: i64 = 100;
 
-/// One row for each goal whose findings go, or would if a limit did not bind.
+/// Returns one row per goal whose findings are being repaired or are waiting on a limit.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn rows(api: &Api, now: Millis) -> database::Result<Vec<ForecastRow>> {
-    let goals = course::looks(&api.db).await?;
+/// Fails on a database error.
+pub async fn rows(api: &ApiState, now: Millis) -> database::Result<Vec<GoalForecast>> {
+    let goals = trend::recent_evaluations(&api.db).await?;
     if goals.is_empty() {
         return Ok(Vec::new());
     }
     let entries = (api.hooks.goals)();
     let is_repaired = |name: &str| {
         let goal = entries.iter().find(|entry| entry.name == name).and_then(|entry| entry.running.as_deref());
-        goal.is_none_or(|goal| goal.repair.is_some() && goal.mode == Mode::Repair)
+        goal.is_none_or(|goal| goal.repair.is_some() && goal.mode == GoalMode::Repair)
     };
-    let brakes = database::brakes::all(&api.db).await?;
-    // What waits for a person does not go at the rate at which it went.
-    let is_braked = |name: &str| brakes.iter().any(|brake| brake.holds && brake.goal() == Some(name));
+    let brakes = database::circuit_breakers::all(&api.db).await?;
+    // Findings that wait for approval do not close at their earlier rate.
+    let is_breaker_tripped = |name: &str| brakes.iter().any(|brake| brake.tripped && brake.goal() == Some(name));
     let mut rows = Vec::new();
-    for (goal, looks) in goals.into_iter().filter(|(goal, _)| is_repaired(goal)) {
-        let binds = course::mostly_waits(&api.db, &goal).await?.and_then(|why| limit(&why));
-        let mut told = forecast(&looks, now, every(&looks)).filter(|_| !is_braked(&goal));
-        if told.is_some() && looks.last().is_some_and(|last| last.left <= FEW) {
+    for (goal, samples) in goals.into_iter().filter(|(goal, _)| is_repaired(goal)) {
+        let bottleneck = trend::top_deferral(&api.db, &goal).await?.and_then(|deferral| limit_name(&deferral));
+        let mut estimate = forecast(&samples, now, evaluation_interval(&samples)).filter(|_| !is_breaker_tripped(&goal));
+        if estimate.is_some() && samples.last().is_some_and(|last| last.left <= MAX_INSPECTED_FINDINGS) {
             let filter = BacklogFilter { goal: Some(goal.clone()), ..BacklogFilter::default() };
-            let open = backlog::list(&api.db, &filter, None, FEW).await?;
-            told = told.filter(|_| !is_in_vain(&open));
+            let open = backlog::list(&api.db, &filter, None, MAX_INSPECTED_FINDINGS).await?;
+            estimate = estimate.filter(|_| !all_ineffective(&open));
         }
-        rows.push(row(goal, told, binds));
+        rows.push(row(goal, estimate, bottleneck));
     }
     Ok(rows)
 }
 
-/// Whether all that is left was repaired already and is still there: what went before says nothing of when it goes.
-fn is_in_vain(open: &[BacklogRow]) -> bool {
+/// Whether every remaining finding has had an ineffective repair, in which case the past rate
+/// predicts nothing.
+fn all_ineffective(open: &[BacklogRow]) -> bool {
     !open.is_empty() && open.iter().all(|finding| finding.ineffective > 0)
 }
 
-/// The time between its last two evaluations.
-fn every(looks: &[Look]) -> Millis {
-    if let [.., before, last] = looks { last.at - before.at } else { 0 }
+/// Returns the interval between the last two evaluations.
+fn evaluation_interval(samples: &[BacklogSample]) -> Millis {
+    if let [.., before, last] = samples { last.at - before.at } else { 0 }
 }
 
-fn row(goal: String, told: Option<Forecast>, binds: Option<String>) -> ForecastRow {
-    ForecastRow {
+fn row(goal: String, estimate: Option<Forecast>, bottleneck: Option<String>) -> GoalForecast {
+    GoalForecast {
         goal,
-        per_hour: told.map_or(0, |told| told.per_hour),
-        seconds: told.map(|told| told.likely / 1_000),
-        least_seconds: told.map(|told| told.least / 1_000),
-        most_seconds: told.and_then(|told| told.most).map(|most| most / 1_000),
-        binds,
+        per_hour: estimate.map_or(0, |estimate| estimate.per_hour),
+        seconds: estimate.map(|estimate| estimate.likely / 1_000),
+        min_seconds: estimate.map(|estimate| estimate.earliest / 1_000),
+        max_seconds: estimate.and_then(|estimate| estimate.most).map(|most| most / 1_000),
+        bottleneck,
     }
 }
 
-/// The limit that most of these deferrals name; none: none names one.
-pub(super) fn binding<'a>(deferrals: impl Iterator<Item = &'a Deferral>) -> Option<String> {
-    let mut named: Vec<_> = deferrals.filter_map(limit).collect();
+/// Returns the limit that most of the deferrals name, if any.
+pub(super) fn bottleneck_limit<'a>(deferrals: impl Iterator<Item = &'a Deferral>) -> Option<String> {
+    let mut named: Vec<_> = deferrals.filter_map(limit_name).collect();
     named.sort_unstable();
     named.chunk_by(String::eq).max_by_key(|same| same.len())?.first().cloned()
 }
 
-/// The limit that a deferral names, as `trued limits` does, and where it binds.
-fn limit(why: &Deferral) -> Option<String> {
-    Some(match why {
+/// Returns the limit that a deferral names, spelled as in `trued limits`, and where it applies.
+fn limit_name(deferral: &Deferral) -> Option<String> {
+    Some(match deferral {
         Deferral::FileserverAtLimit { fileserver, .. } => format!("per_fileserver on {fileserver}"),
         Deferral::RackAtLimit { rack, .. } => format!("per_rack on {rack}"),
         Deferral::FleetAtLimit { .. } => "fleet.in_flight".to_owned(),
@@ -90,7 +92,7 @@ mod tests {
     use crate::model::finding::FindingState;
 
     #[test]
-    fn nothing_is_foretold_of_findings_that_were_all_repaired_without_effect() {
+    fn detects_when_all_repairs_were_ineffective() {
         let finding = |ineffective| BacklogRow {
             id: 1,
             goal: "small".into(),
@@ -101,27 +103,27 @@ mod tests {
             state: FindingState::Waiting,
             priority: 100,
             reason: None,
-            waits: None,
+            wait_reason: None,
             opened_at: 0,
             tries: 0,
             ineffective,
             next_at: 0,
             progress: None,
         };
-        assert!(is_in_vain(&[finding(1), finding(2)]));
-        assert!(!is_in_vain(&[finding(1), finding(0)]));
-        assert!(!is_in_vain(&[]));
+        assert!(all_ineffective(&[finding(1), finding(2)]));
+        assert!(!all_ineffective(&[finding(1), finding(0)]));
+        assert!(!all_ineffective(&[]));
     }
 
     #[test]
-    fn a_limit_that_binds_is_named_with_where_it_does() {
+    fn names_bottleneck_limit_and_location() {
         let at = |per_minute| Deferral::RepairAtLimit { repair: "resync".into(), limit: 4, per_minute };
         let here = Deferral::FileserverAtLimit { fileserver: "fs-07".into(), limit: 2 };
-        assert_eq!(limit(&here).as_deref(), Some("per_fileserver on fs-07"));
-        assert_eq!(limit(&at(false)).as_deref(), Some("resync.in_flight"));
-        assert_eq!(limit(&at(true)).as_deref(), Some("resync.starts_per_minute"));
-        assert_eq!(limit(&Deferral::NoSource), None);
+        assert_eq!(limit_name(&here).as_deref(), Some("per_fileserver on fs-07"));
+        assert_eq!(limit_name(&at(false)).as_deref(), Some("resync.in_flight"));
+        assert_eq!(limit_name(&at(true)).as_deref(), Some("resync.starts_per_minute"));
+        assert_eq!(limit_name(&Deferral::NoSource), None);
         let all = [here.clone(), at(true), Deferral::NoSource, here];
-        assert_eq!(binding(all.iter()).as_deref(), Some("per_fileserver on fs-07"));
+        assert_eq!(bottleneck_limit(all.iter()).as_deref(), Some("per_fileserver on fs-07"));
     }
 }

@@ -1,18 +1,18 @@
-//! Goals: lists, one, what it returns now, a check of a text, a look again.
+//! Endpoints that list, show, run, check and evaluate goals.
 
 use super::names;
-use super::problem::{Answer, Problem, did_you_mean};
-use super::shapes::{
-    Asked, CheckGoal, CheckedGoal, EvaluateGoals, GoalList, GoalListed, GoalRun, OtherVersion,
+use super::error::{ApiResult, ApiError, did_you_mean};
+use super::types::{
+    EvaluateGoalsResponse, CheckGoalRequest, CheckGoalResponse, EvaluateGoalsRequest, GoalList, GoalDetails, GoalRun, RunningVersion,
 };
-use super::state::Api;
-use super::status::goal_row;
-use super::steering;
+use super::state::ApiState;
+use super::status::goal_summary;
+use super::overrides;
 use crate::database::goals;
 use crate::database::pauses::{self, Pause};
-use crate::goal::library::{Entry, strays};
-use crate::goal::{Goal, header, lint, trial};
-use crate::model::finding::Exception;
+use crate::goal::library::{GoalEntry, strays};
+use crate::goal::{Goal, header, lint, dry_run};
+use crate::model::finding::Violation;
 use crate::model::goal::GoalStatus;
 use crate::telemetry::metrics::Metrics;
 use axum::Json;
@@ -25,148 +25,149 @@ use std::time::{Duration, Instant};
 use tokio::sync::mpsc;
 use utoipa::ToSchema;
 
-mod gone;
+mod deleted;
 
-/// Rows of a goal in one answer where nobody says how many.
-const USUAL: usize = 100;
+/// Default number of rows returned by a goal run.
+const DEFAULT_ROW_LIMIT: usize = 100;
 
-/// Most rows of a goal in one answer.
-const MOST: usize = 10_000;
+/// Maximum number of rows returned by a goal run.
+const MAX_ROW_LIMIT: usize = 10_000;
 
-/// The longest that an evaluation waits for controllers to read a file, and the time between two looks.
-const READING: Duration = Duration::from_secs(8);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// Maximum time an evaluation request waits for controllers to load a goal file.
+const RELOAD_TIMEOUT: Duration = Duration::from_secs(8);
+const RELOAD_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `GET /api/v1/goals`
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn list(State(api): State<Api>) -> Answer<GoalList> {
-    let goals = read(&api).await?;
+/// Fails on a database error.
+pub async fn list(State(api): State<ApiState>) -> ApiResult<GoalList> {
+    let goals = load_goals(&api).await?;
     Ok(Json(GoalList {
         goals: goals
             .into_iter()
-            .map(|one| GoalListed { sql: None, text: None, population: None, params: Vec::new(), ..one })
+            .map(|item| GoalDetails { sql: None, text: None, population: None, params: Vec::new(), ..item })
             .collect(),
-        notes: unread_files(&api).await,
+        notes: ignored_file_notes(&api).await,
     }))
 }
 
 /// `GET /api/v1/goals/{name}`
 ///
 /// # Errors
-/// When there is no such goal, or the engine fails.
-pub async fn show(State(api): State<Api>, Path(name): Path<String>) -> Answer<GoalListed> {
-    let goals = read(&api).await?;
-    let known: Vec<_> = goals.iter().map(|one| one.row.name.clone()).collect();
-    let Some(mut found) = goals.into_iter().find(|one| one.row.name == name) else {
-        return Err(no_such_goal(&api, &name, &known).await);
+/// Fails if the goal does not exist, or on a database error.
+pub async fn show(State(api): State<ApiState>, Path(name): Path<String>) -> ApiResult<GoalDetails> {
+    let goals = load_goals(&api).await?;
+    let known: Vec<_> = goals.iter().map(|item| item.row.name.clone()).collect();
+    let Some(mut found) = goals.into_iter().find(|item| item.row.name == name) else {
+        return Err(goal_not_found(&api, &name, &known).await);
     };
     let entries = (api.hooks.goals)();
     let goal = entries.iter().find(|entry| entry.name == name).and_then(|entry| entry.running.as_deref());
-    found.settings = steering::shown(&api, goal, &name).await?;
+    found.settings = overrides::override_details(&api, goal, &name).await?;
     if goal.is_some_and(|goal| goal.schedule.is_none()) {
-        found.usual_schedule = api.sampler.usual.as_ref().map(ToString::to_string);
+        found.default_schedule = api.sampler.default_schedule.as_ref().map(ToString::to_string);
     }
     Ok(Json(found))
 }
 
-async fn read(api: &Api) -> Result<Vec<GoalListed>, Problem> {
+async fn load_goals(api: &ApiState) -> Result<Vec<GoalDetails>, ApiError> {
     let mut entries = entries(api).await?;
-    let states = with_files(goals::states(&api.db).await?, &entries);
-    let gone = gone::gone(api, &states, &entries).await?;
+    let states = with_file_errors(goals::states(&api.db).await?, &entries);
+    let gone = deleted::deleted_goals(api, &states, &entries).await?;
     entries.extend(gone);
     let pauses = pauses::all(&api.db).await?;
     Ok(states
         .into_iter()
         .map(|status| {
             let entry = entries.iter().find(|entry| entry.name == status.goal);
-            listed(status, entry, &pauses)
+            goal_details(status, entry, &pauses)
         })
         .collect())
 }
 
-fn listed(status: GoalStatus, entry: Option<&Entry>, pauses: &[Pause]) -> GoalListed {
+fn goal_details(status: GoalStatus, entry: Option<&GoalEntry>, pauses: &[Pause]) -> GoalDetails {
     let goal = entry.and_then(|entry| entry.running.as_deref());
-    GoalListed {
+    GoalDetails {
         failures: status.failures,
         finished_at: status.finished_at,
-        summary: goal.map(Goal::statement),
+        summary: goal.map(Goal::rendered_summary),
         subject: goal.map(|goal| goal.subject.to_string()),
         repair: goal.and_then(|goal| goal.repair.clone()),
         severity: goal.map(|goal| goal.severity),
         schedule: goal.and_then(|goal| goal.schedule.as_ref()).map(ToString::to_string),
-        usual_schedule: None,
+        default_schedule: None,
         timeout_ms: goal.map(|goal| goal.timeout),
         path: goal
             .map(|goal| goal.path.display().to_string())
-            .or_else(|| gone::file_of(status.file_error.as_deref()?).map(str::to_owned)),
+            .or_else(|| deleted::path_from_error(status.file_error.as_deref()?).map(str::to_owned)),
         population: goal.and_then(|goal| header_values(goal, "population").pop()),
         params: goal.map(|goal| header_values(goal, "param")).unwrap_or_default(),
         sql: goal.map(|goal| goal.sql.clone()),
         text: goal.map(|goal| goal.text.to_string()),
         settings: Vec::new(),
         other_version: entry.and_then(|entry| other_version(&status, entry)),
-        row: goal_row(status, pauses, goal),
+        row: goal_summary(status, pauses, goal),
     }
 }
 
-/// The version that runs, where it is another one than the text on disk.
-fn other_version(status: &GoalStatus, entry: &Entry) -> Option<OtherVersion> {
+/// Returns the running version if it differs from the file on disk.
+fn other_version(status: &GoalStatus, entry: &GoalEntry) -> Option<RunningVersion> {
     let shown = &entry.running.as_ref()?.digest;
-    let other = |digest: &str, why| OtherVersion {
+    let other = |digest: &str, why| RunningVersion {
         digest: digest.to_owned(),
-        since: status.gave_way_at,
-        why,
+        since: status.rolled_back_at,
+        reason: why,
         shown: digest == shown,
-        without_file: entry.without_file,
+        without_file: entry.file_missing,
     };
-    let is_told = entry.error.is_some() || status.gave_way.as_ref() == Some(shown);
+    let has_reported_error = entry.error.is_some() || status.rolled_back_digest.as_ref() == Some(shown);
     match (&status.digest, &entry.error) {
         (Some(runs), _) if runs != shown => Some(other(
             runs,
             match &status.file_error {
-                Some(error) if is_told => newest(status, entry.error.as_ref().unwrap_or(error)),
-                _ => "controllers take up an edit within seconds".to_owned(),
+                Some(error) if has_reported_error => latest_file_error(status, entry.error.as_ref().unwrap_or(error)),
+                _ => "controllers load an edit within seconds".to_owned(),
             },
         )),
-        // The controller looks at the files more often than this part of the process does.
-        (_, Some(why)) => Some(other(shown, newest(status, why))),
+        // The controller polls the files more often than the API does.
+        (_, Some(why)) => Some(other(shown, latest_file_error(status, why))),
         _ => None,
     }
 }
 
-/// What is wrong with a file that this process has read: controllers tell of the text that they read last, but they alone
-/// know of an edit that never came to an end.
-fn newest(status: &GoalStatus, error: &str) -> String {
-    status.file_error.as_deref().filter(|_| status.gave_way.is_some()).unwrap_or(error).to_owned()
+/// Picks the file error to report. This process's error is usually the newer one, but only
+/// controllers know about an edit that never finished an evaluation.
+fn latest_file_error(status: &GoalStatus, error: &str) -> String {
+    status.file_error.as_deref().filter(|_| status.rolled_back_digest.is_some()).unwrap_or(error).to_owned()
 }
 
-/// The same for the goal of an entry.
+/// Like [`other_version`], but loads the goal's status first.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn other_version_of(api: &Api, entry: &Entry) -> Result<Option<OtherVersion>, Problem> {
-    let known = goals::states(&api.db).await?.into_iter().find(|one| one.goal == entry.name);
-    // A goal that was written a moment ago may have a bad edit before any controller has read it.
+/// Fails on a database error.
+pub async fn other_version_of(api: &ApiState, entry: &GoalEntry) -> Result<Option<RunningVersion>, ApiError> {
+    let known = goals::states(&api.db).await?.into_iter().find(|item| item.goal == entry.name);
+    // A new goal may get a bad edit before any controller has loaded it.
     let status = known.unwrap_or_else(|| GoalStatus::new(&entry.name));
     Ok(other_version(&status, entry))
 }
 
-/// What the header says for a key, line by line.
+/// Returns all values of a key in the goal's header.
 pub(super) fn header_values(goal: &Goal, key: &str) -> Vec<String> {
     let lines = header::read(&goal.text).map(|header| header.lines).unwrap_or_default();
     lines.iter().filter(|line| line.key == key).map(|line| line.value.to_owned()).collect()
 }
 
-/// What SQL knows of goals, and what is wrong with their files by now: controllers read those a little later.
+/// Overlays this process's current file errors on the stored goal states, which controllers update
+/// slightly later.
 #[must_use]
-pub fn with_files(mut states: Vec<GoalStatus>, entries: &[Entry]) -> Vec<GoalStatus> {
+pub fn with_file_errors(mut states: Vec<GoalStatus>, entries: &[GoalEntry]) -> Vec<GoalStatus> {
     for (entry, error) in entries.iter().filter_map(|entry| Some((entry, entry.error.as_ref()?))) {
         match states.iter_mut().find(|status| status.goal == entry.name) {
-            Some(known) => known.file_error = Some(newest(known, error)),
-            // Of a goal that ran and is gone SQL has the last word.
-            None if entry.running.is_none() => states.push(GoalStatus::unread(&entry.name, error)),
+            Some(known) => known.file_error = Some(latest_file_error(known, error)),
+            // For a goal that ran and was then removed, the database is authoritative.
+            None if entry.running.is_none() => states.push(GoalStatus::invalid_file(&entry.name, error)),
             None => {}
         }
     }
@@ -174,234 +175,238 @@ pub fn with_files(mut states: Vec<GoalStatus>, entries: &[Entry]) -> Vec<GoalSta
     states
 }
 
-/// Tells alerts how much each goal matters, as its file says. Of one that SQL does not know (any more) nothing is said.
-pub fn tell_severities(metrics: &Metrics, entries: &[Entry], states: &[GoalStatus]) {
-    let known = |goal: &&Goal| states.iter().any(|one| one.goal == goal.name);
+/// Exports each goal's severity as a metric for alerting. Skips goals that are not in the database.
+pub fn export_severities(metrics: &Metrics, entries: &[GoalEntry], states: &[GoalStatus]) {
+    let known = |goal: &&Goal| states.iter().any(|item| item.goal == goal.name);
     for goal in entries.iter().filter_map(|entry| entry.running.as_deref()).filter(known) {
         metrics.severity(&goal.name, goal.severity);
     }
 }
 
-/// The answer for a name that no goal has.
-pub async fn no_such_goal(api: &Api, name: &str, known: &[String]) -> Problem {
+/// Builds the not-found error for a goal name.
+pub async fn goal_not_found(api: &ApiState, name: &str, known: &[String]) -> ApiError {
     let entry = (api.hooks.goals)().into_iter().find(|entry| entry.name == name);
     if let Some(error) = entry.and_then(|entry| entry.error) {
-        return Problem::not_found(format!("no version of goal {name:?} runs: {error}"));
+        return ApiError::not_found(format!("no version of goal {name:?} is running: {error}"));
     }
     let (directory, goal) = (directory(api), name.to_owned());
-    let looking = move || directory.and_then(|directory| unread(&directory, &goal));
-    let unread = tokio::task::spawn_blocking(looking).await.ok().flatten();
-    let problem = Problem::not_found(format!("there is no goal {name:?}"));
-    if let Some(unread) = unread {
-        return problem.hint(unread);
+    let find_hint = move || directory.and_then(|directory| unloaded_file_hint(&directory, &goal));
+    let unloaded_file_hint = tokio::task::spawn_blocking(find_hint).await.ok().flatten();
+    let problem = ApiError::not_found(format!("goal {name:?} not found"));
+    if let Some(unloaded_file_hint) = unloaded_file_hint {
+        return problem.hint(unloaded_file_hint);
     }
     match did_you_mean(name, known.iter().map(String::as_str)) {
         Some(hint) => problem.hint(hint),
-        None => problem.hint(format!("goals are: {}", known.join(", "))),
+        None => problem.hint(format!("available goals: {}", known.join(", "))),
     }
 }
 
-/// The directory of goals, as those that run tell it.
-fn directory(api: &Api) -> Option<PathBuf> {
+/// Infers the goals directory from the paths of running goals.
+fn directory(api: &ApiState) -> Option<PathBuf> {
     let entries = (api.hooks.goals)();
-    let of = |entry: &Entry| Some(entry.running.as_ref()?.path.parent()?.to_owned());
+    let of = |entry: &GoalEntry| Some(entry.running.as_ref()?.path.parent()?.to_owned());
     entries.iter().find_map(of)
 }
 
-/// Whether a goal's file is there and was not read yet, or lies where nobody reads it.
-fn unread(directory: &FilePath, goal: &str) -> Option<String> {
-    // A name that comes from outside leads nowhere else.
+/// Returns a hint if the goal's file exists but is not loaded yet, or is misplaced.
+fn unloaded_file_hint(directory: &FilePath, goal: &str) -> Option<String> {
+    // The name is untrusted input: prevent path traversal.
     if !goal.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_')) {
         return None;
     }
     let file = directory.join(format!("{goal}.sql"));
     if file.is_file() {
-        let poll = "files are read every few seconds (goals.poll): ask again";
-        return Some(format!("its file {} is there, and was not read yet; {poll}", file.display()));
+        let poll = "files are polled every few seconds (goals.poll): try again";
+        return Some(format!("its file {} exists but is not loaded yet; {poll}", file.display()));
     }
     strays::astray(directory, goal).map(|path| strays::misplaced(&path, directory, goal))
 }
 
-/// Files that look like goals and that nobody reads, a sentence for each.
-pub async fn unread_files(api: &Api) -> Vec<String> {
+/// Returns a message for each file that looks like a goal but is ignored.
+pub async fn ignored_file_notes(api: &ApiState) -> Vec<String> {
     let Some(directory) = directory(api) else { return Vec::new() };
     tokio::task::spawn_blocking(move || strays::strays(&directory)).await.unwrap_or_default()
 }
 
-/// `POST /api/v1/goals/check`: reads a text and prepares it on the real engine.
+/// `POST /api/v1/goals/check`: parses a goal file and prepares its query on the live database.
 ///
 /// # Errors
-/// When the engine is away; a problem of the text is an answer.
-pub async fn check(State(api): State<Api>, Json(ask): Json<CheckGoal>) -> Answer<CheckedGoal> {
-    let path = FilePath::new(&ask.path);
-    Ok(Json(CheckedGoal::of(api.source.engine(), checked(&api, path, &ask.text).await?)))
+/// Fails if the database is unreachable. Errors in the file are returned in the response.
+pub async fn check(State(api): State<ApiState>, Json(request): Json<CheckGoalRequest>) -> ApiResult<CheckGoalResponse> {
+    let path = FilePath::new(&request.path);
+    Ok(Json(CheckGoalResponse::new(api.source.engine(), checked_goal(&api, path, &request.text).await?)))
 }
 
-/// A text that was checked, or what is wrong with it.
+/// Checks a goal file. The inner result is the checked goal or the error in the file.
 ///
 /// # Errors
-/// When the engine could not be asked.
-pub async fn checked(
-    api: &Api,
+/// Fails if the database cannot be queried.
+pub async fn checked_goal(
+    api: &ApiState,
     path: &FilePath,
     text: &str,
-) -> Result<Result<trial::Checked, String>, Problem> {
-    let repairs = api.limited.repairs.now().subjects();
-    match trial::check(path, text, &api.source, &repairs).await {
-        Ok(checked) => Ok(Ok(checked)),
-        Err(problem) if problem.text => Ok(Err(problem.message)),
-        Err(problem) => Err(Problem::failed(problem.message)),
+) -> Result<Result<dry_run::CheckedGoal, String>, ApiError> {
+    let repairs = api.limits.repairs.snapshot().subjects();
+    match dry_run::check(path, text, &api.source, &repairs).await {
+        Ok(checked_goal) => Ok(Ok(checked_goal)),
+        Err(problem) if problem.is_definition_error => Ok(Err(problem.message)),
+        Err(problem) => Err(ApiError::failed(problem.message)),
     }
 }
 
-/// `POST /api/v1/goals/evaluate`: asks for a look at once; the answer says after which moment one counts.
+/// `POST /api/v1/goals/evaluate`: triggers an immediate evaluation. Evaluations that start after
+/// the returned timestamp satisfy the request.
 ///
 /// # Errors
-/// When there is no such goal, or the engine fails.
-pub async fn evaluate(State(api): State<Api>, Json(ask): Json<EvaluateGoals>) -> Answer<Asked> {
-    until_read(&api, &ask.goals).await?;
-    let known: Vec<_> = goals::states(&api.db).await?.into_iter().map(|one| one.goal).collect();
-    if let Some(unknown) = ask.goals.iter().find(|name| !known.contains(name)) {
-        return Err(no_such_goal(&api, unknown, &known).await);
+/// Fails if a goal does not exist, or on a database error.
+pub async fn evaluate(State(api): State<ApiState>, Json(request): Json<EvaluateGoalsRequest>) -> ApiResult<EvaluateGoalsResponse> {
+    wait_for_reload(&api, &request.goals).await?;
+    let known: Vec<_> = goals::states(&api.db).await?.into_iter().map(|item| item.goal).collect();
+    if let Some(unknown) = request.goals.iter().find(|name| !known.contains(name)) {
+        return Err(goal_not_found(&api, unknown, &known).await);
     }
-    let goals = if ask.goals.is_empty() { known } else { ask.goals };
+    let goals = if request.goals.is_empty() { known } else { request.goals };
     let at = api.db.now().await?;
     (api.hooks.evaluate)(&goals);
-    Ok(Json(Asked { at, goals }))
+    Ok(Json(EvaluateGoalsResponse { at, goals }))
 }
 
-/// Waits until controllers have read the files that this process has: whoever asks for a look has often just saved
-/// one. They read theirs every few seconds; those of another machine may stay others, so there is an end to it.
-async fn until_read(api: &Api, asked: &[String]) -> Result<(), Problem> {
-    (api.hooks.catch_up)().await;
+/// Waits until controllers have loaded the goal files that this process has, since the caller often
+/// has just saved one. Controllers poll every few seconds. The wait is limited because files on
+/// other machines may never match.
+async fn wait_for_reload(api: &ApiState, names: &[String]) -> Result<(), ApiError> {
+    (api.hooks.reload_goals)().await;
     let mut entries = (api.hooks.goals)();
-    entries.retain(|entry| entry.error.is_none() && (asked.is_empty() || asked.contains(&entry.name)));
+    entries.retain(|entry| entry.error.is_none() && (names.is_empty() || names.contains(&entry.name)));
     let since = Instant::now();
-    while since.elapsed() < READING {
+    while since.elapsed() < RELOAD_TIMEOUT {
         let states = goals::states(&api.db).await?;
-        let is_read = |entry: &Entry| {
-            let known = states.iter().find(|one| one.goal == entry.name);
+        let is_loaded = |entry: &GoalEntry| {
+            let known = states.iter().find(|item| item.goal == entry.name);
             let digest = entry.running.as_ref().map(|goal| &goal.digest);
-            known.is_some_and(|known| digest == known.digest.as_ref() || digest == known.gave_way.as_ref())
+            known.is_some_and(|known| digest == known.digest.as_ref() || digest == known.rolled_back_digest.as_ref())
         };
-        if entries.iter().all(is_read) {
+        if entries.iter().all(is_loaded) {
             break;
         }
-        tokio::time::sleep(LOOK_AGAIN).await;
+        tokio::time::sleep(RELOAD_POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-/// How many rows.
+/// Query parameters of a goal run.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct HowMany {
+pub struct GoalRunQuery {
     limit: Option<usize>,
 }
 
-/// `GET /api/v1/goals/{name}/run?limit=`: what it returns now; nothing is written.
+/// `GET /api/v1/goals/{name}/run?limit=`: returns the goal's current violations without storing
+/// them.
 ///
 /// # Errors
-/// When there is no such goal, or it does not finish.
+/// Fails if the goal does not exist or its query fails.
 pub async fn run(
-    State(api): State<Api>,
+    State(api): State<ApiState>,
     Path(name): Path<String>,
-    Query(how): Query<HowMany>,
-) -> Answer<GoalRun> {
+    Query(query): Query<GoalRunQuery>,
+) -> ApiResult<GoalRun> {
     let entry = entry(&api, &name).await?;
     let goal = running(&entry)?;
-    let limit = how.limit.unwrap_or(USUAL).min(MOST);
+    let limit = query.limit.unwrap_or(DEFAULT_ROW_LIMIT).min(MAX_ROW_LIMIT);
     let (sender, receiver) = mpsc::channel(4);
-    let (evaluated, rows) = tokio::join!(api.source.evaluate(goal, sender), first(receiver, limit));
-    let evaluated = evaluated.map_err(|problem| Problem::failed(problem.message))?;
-    let names = names::of(&api, rows.iter().map(|row| &row.subject)).await?;
-    let (total, more) = (evaluated.rows, evaluated.more);
+    let (evaluated, rows) = tokio::join!(api.source.evaluate(goal, sender), collect_first(receiver, limit));
+    let evaluated = evaluated.map_err(|problem| ApiError::failed(problem.message))?;
+    let names = names::resolve(&api, rows.iter().map(|row| &row.subject)).await?;
+    let (total, more) = (evaluated.rows, evaluated.truncated);
     let other_version = other_version_of(&api, &entry).await?;
-    let remarks = lint::doubts(goal, api.source.engine());
-    let settings = steering::shown(&api, Some(goal), &name).await?;
+    let remarks = lint::correctness_warnings(goal, api.source.engine());
+    let settings = overrides::override_details(&api, Some(goal), &name).await?;
     let now = evaluated.now;
-    Ok(Json(GoalRun { goal: name, now, rows, names, total, more, remarks, settings, other_version }))
+    Ok(Json(GoalRun { goal: name, now, rows, names, total, more, warnings: remarks, settings, other_version }))
 }
 
-/// All goals as their files say now, with what is set over them at this moment; where a file is no good, as
-/// controllers run them.
+/// Returns all goals from their current files with overrides applied. For an invalid file, returns
+/// the version that controllers run.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn entries(api: &Api) -> Result<Vec<Entry>, Problem> {
+/// Fails on a database error.
+pub async fn entries(api: &ApiState) -> Result<Vec<GoalEntry>, ApiError> {
     versions(api, |entry| entry.error.is_some()).await
 }
 
-/// One goal as controllers run it, whatever its file says by now; none: none runs.
+/// Returns the version of a goal that controllers run, if any, regardless of its current file.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn that_runs(api: &Api, name: &str) -> Result<Option<Arc<Goal>>, Problem> {
+/// Fails on a database error.
+pub async fn running_version(api: &ApiState, name: &str) -> Result<Option<Arc<Goal>>, ApiError> {
     let entries = versions(api, |entry| entry.name == name).await?;
     Ok(entries.into_iter().find(|entry| entry.name == name).and_then(|entry| entry.running))
 }
 
-/// All goals, and of some the version that controllers run: this process may have read others in between.
-async fn versions(api: &Api, as_run: impl Fn(&Entry) -> bool) -> Result<Vec<Entry>, Problem> {
-    (api.hooks.catch_up)().await;
+/// Returns all goals. Those selected by `as_run` get the version that controllers run, which may
+/// differ from the one loaded here.
+async fn versions(api: &ApiState, as_run: impl Fn(&GoalEntry) -> bool) -> Result<Vec<GoalEntry>, ApiError> {
+    (api.hooks.reload_goals)().await;
     let mut entries = (api.hooks.goals)();
     if entries.iter().any(&as_run) {
         let states = goals::states(&api.db).await?;
-        let runs = |entry: &Entry| states.iter().find(|one| one.goal == entry.name)?.digest.clone();
-        let read = |entry: &Entry| entry.running.as_ref().map(|goal| goal.digest.clone());
+        let runs = |entry: &GoalEntry| states.iter().find(|item| item.goal == entry.name)?.digest.clone();
+        let loaded_digest = |entry: &GoalEntry| entry.running.as_ref().map(|goal| goal.digest.clone());
         let is_other =
-            |entry: &&mut Entry| as_run(entry) && runs(entry).is_some() && runs(entry) != read(entry);
+            |entry: &&mut GoalEntry| as_run(entry) && runs(entry).is_some() && runs(entry) != loaded_digest(entry);
         let others: Vec<_> = entries.iter_mut().filter(is_other).collect();
         let texts = match others.as_slice() {
             [] => BTreeMap::new(),
-            some => goals::texts(&api.db, some.iter().map(|entry| entry.name.clone()).collect()).await?,
+            some => goals::definitions(&api.db, some.iter().map(|entry| entry.name.clone()).collect()).await?,
         };
         for entry in others {
             let path = entry
                 .running
                 .as_ref()
-                .map_or_else(|| format!("{}.sql", entry.name).into(), |one| one.path.clone());
+                .map_or_else(|| format!("{}.sql", entry.name).into(), |item| item.path.clone());
             let text = texts.get(&entry.name);
-            let goal = text.and_then(|text| Goal::parse_kept(&path, text, api.source.engine()).ok());
+            let goal = text.and_then(|text| Goal::parse_stored(&path, text, api.source.engine()).ok());
             if let Some(goal) = goal.filter(|goal| runs(entry).as_ref() == Some(&goal.digest)) {
                 entry.running = Some(Arc::new(goal));
             }
         }
     }
-    let over = steering::over(&api.db, &api.configured).await?;
-    Ok(entries.iter().map(|entry| entry.set(&over)).collect())
+    let overrides = overrides::load_overrides(&api.db, &api.config_overrides).await?;
+    Ok(entries.iter().map(|entry| entry.with_overrides(&overrides)).collect())
 }
 
-/// One of them.
+/// Returns one goal from [`entries`].
 ///
 /// # Errors
-/// When there is no such goal, or the engine fails.
-pub async fn entry(api: &Api, name: &str) -> Result<Entry, Problem> {
+/// Fails if the goal does not exist, or on a database error.
+pub async fn entry(api: &ApiState, name: &str) -> Result<GoalEntry, ApiError> {
     let entries = entries(api).await?;
     let known: Vec<_> = entries.iter().map(|entry| entry.name.clone()).collect();
     match entries.into_iter().find(|entry| entry.name == name) {
         Some(entry) => Ok(entry),
-        None => Err(no_such_goal(api, name, &known).await),
+        None => Err(goal_not_found(api, name, &known).await),
     }
 }
 
-/// The version of a goal that runs.
+/// Returns the running version of a goal.
 ///
 /// # Errors
-/// When there is no good version of it.
-pub fn running(entry: &Entry) -> Result<&Arc<Goal>, Problem> {
-    let none = || steering::without_version(&entry.name, entry.error.as_deref());
+/// Fails if the goal has no valid version.
+pub fn running(entry: &GoalEntry) -> Result<&Arc<Goal>, ApiError> {
+    let none = || overrides::no_running_version_error(&entry.name, entry.error.as_deref());
     entry.running.as_ref().ok_or_else(none)
 }
 
-/// Keeps the first rows and lets the rest go by, so that all are counted.
-async fn first(mut batches: mpsc::Receiver<Vec<Exception>>, limit: usize) -> Vec<Exception> {
-    let mut kept = Vec::new();
+/// Keeps the first `limit` rows and drains the rest so that all rows are counted.
+async fn collect_first(mut batches: mpsc::Receiver<Vec<Violation>>, limit: usize) -> Vec<Violation> {
+    let mut rows = Vec::new();
     while let Some(batch) = batches.recv().await {
-        let room = limit - kept.len();
-        kept.extend(batch.into_iter().take(room));
+        let remaining = limit - rows.len();
+        rows.extend(batch.into_iter().take(remaining));
     }
-    kept
+    rows
 }
 
 #[cfg(test)]
@@ -409,17 +414,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_file_that_is_there_and_was_not_read_yet_is_told_and_one_that_lies_elsewhere_is_named() {
+    fn hints_at_unloaded_and_misplaced_files() {
         let goals = tempfile::tempdir().unwrap();
         let directory = goals.path();
-        assert_eq!(unread(directory, "x"), None);
-        let shouted = directory.join("x.SQL");
-        std::fs::write(&shouted, "").unwrap();
-        let said = unread(directory, "x").unwrap();
-        assert!(said.starts_with(&format!("{} is where nobody looks", shouted.display())), "{said}");
+        assert_eq!(unloaded_file_hint(directory, "x"), None);
+        let uppercase_path = directory.join("x.SQL");
+        std::fs::write(&uppercase_path, "").unwrap();
+        let hint = unloaded_file_hint(directory, "x").unwrap();
+        assert!(hint.starts_with(&format!("{} is where nobody looks", uppercase_path.display())), "{hint}");
         std::fs::write(directory.join("x.sql"), "").unwrap();
-        let said = unread(directory, "x").unwrap();
-        assert!(said.contains("x.sql is there, and was not read yet; files are read every few"), "{said}");
-        assert_eq!(unread(directory, "../x"), None);
+        let hint = unloaded_file_hint(directory, "x").unwrap();
+        assert!(hint.contains("x.sql exists but is not loaded yet; files are polled every few"), "{hint}");
+        assert_eq!(unloaded_file_hint(directory, "../x"), None);
     }
 }

@@ -1,8 +1,8 @@
-//! Whether the program lives, is ready, and how the fleet is, for machines that ask often.
+//! Liveness, readiness, fleet health and metrics endpoints for probes and scrapers.
 
-use super::problem::Problem;
-use super::shapes::Status;
-use super::state::Api;
+use super::error::ApiError;
+use super::types::FleetStatus;
+use super::state::ApiState;
 use crate::database::SchemaState;
 use crate::telemetry::metrics::classic;
 use axum::extract::{RawQuery, State};
@@ -10,63 +10,65 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use std::fmt::Write as _;
 
-/// The process answers.
+/// Liveness probe. Always succeeds.
 pub async fn livez() -> &'static str {
     "ok\n"
 }
 
-/// The database answers and its tables are this program's, and the program was not asked to stop.
+/// Readiness probe.
 ///
 /// # Errors
-/// When they do not.
-pub async fn readyz(State(api): State<Api>) -> Result<&'static str, Problem> {
-    if api.leaving.is_cancelled() {
-        return Err(Problem::unavailable("the program is stopping"));
+/// Fails if the process is shutting down, the database is unavailable or the schema is
+/// incompatible.
+pub async fn readyz(State(api): State<ApiState>) -> Result<&'static str, ApiError> {
+    if api.shutdown_requested.is_cancelled() {
+        return Err(ApiError::unavailable("the process is shutting down"));
     }
-    if let Some(trouble) = api.db.standing().trouble() {
-        return Err(Problem::unavailable(trouble));
+    if let Some(error) = api.db.health().problem() {
+        return Err(ApiError::unavailable(error));
     }
     match api.db.schema().await? {
         SchemaState::Current | SchemaState::Ahead { .. } => Ok("ok\n"),
-        SchemaState::Behind(count) => Err(Problem::unavailable(format!("{count} migrations are missing"))),
-        SchemaState::Newer { found, known } => {
-            Err(Problem::unavailable(format!("tables are of version {found}, this program knows {known}")))
+        SchemaState::Behind(count) => Err(ApiError::unavailable(format!("{count} migrations are pending"))),
+        SchemaState::Incompatible { found, known } => {
+            Err(ApiError::unavailable(format!("the schema is at version {found}, but this binary supports {known}")))
         }
     }
 }
 
-/// How the fleet is: 200 while nothing is at risk, else 503; with `?verbose` a line per code.
+/// Fleet health: 503 if data is at risk, otherwise 200. `?verbose` adds one line per code.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn healthz(State(api): State<Api>, RawQuery(query): RawQuery) -> Result<Response, Problem> {
-    let Status { health, .. } = super::status::read(&api).await?;
+/// Fails on a database error.
+pub async fn healthz(State(api): State<ApiState>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
+    let FleetStatus { health, .. } = super::status::read(&api).await?;
     let code = if health.level == "HEALTH_ERR" { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
     let mut text = format!("{}\n", health.level);
-    if query.is_some_and(|query| query.split('&').any(|one| one.starts_with("verbose"))) {
-        for one in health.details {
-            let _ = writeln!(text, "{}: {} ({})", one.code, one.sentence, one.hint);
+    if query.is_some_and(|query| query.split('&').any(|item| item.starts_with("verbose"))) {
+        for item in health.details {
+            let _ = writeln!(text, "{}: {} ({})", item.code, item.message, item.hint);
         }
-        for one in health.muted {
-            let _ = writeln!(text, "{}: muted by {}: {}", one.code, one.by, one.reason);
+        for item in health.muted {
+            let _ = writeln!(text, "{}: muted by {}: {}", item.code, item.by, item.reason);
         }
     }
     Ok((code, text).into_response())
 }
 
-/// All metrics, as OpenMetrics text where that is asked for, else as Prometheus' older text.
+/// Returns all metrics in the OpenMetrics format if requested, otherwise in the Prometheus text
+/// format.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn metrics(State(api): State<Api>, headers: HeaderMap) -> Result<Response, Problem> {
-    Ok(exposed(&headers, api.sampler.text(&api).await?))
+/// Fails on a database error.
+pub async fn metrics(State(api): State<ApiState>, headers: HeaderMap) -> Result<Response, ApiError> {
+    Ok(metrics_response(&headers, api.sampler.text(&api).await?))
 }
 
-/// Metrics in the format that their reader asks for.
-pub fn exposed(headers: &HeaderMap, text: String) -> Response {
+/// Encodes metrics in the format selected by the `Accept` header.
+pub fn metrics_response(headers: &HeaderMap, text: String) -> Response {
     let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
-    if classic::wants_open(accept) {
-        return ([(header::CONTENT_TYPE, classic::OPEN)], text).into_response();
+    if classic::accepts_openmetrics(accept) {
+        return ([(header::CONTENT_TYPE, classic::OPENMETRICS_CONTENT_TYPE)], text).into_response();
     }
-    ([(header::CONTENT_TYPE, classic::CLASSIC)], classic::classic(&text)).into_response()
+    ([(header::CONTENT_TYPE, classic::CLASSIC_CONTENT_TYPE)], classic::classic(&text)).into_response()
 }

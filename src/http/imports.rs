@@ -1,18 +1,19 @@
-//! Imports: a plan with grants, then one transaction once a quorum of agents gave its word.
+//! Import endpoints. A plan issues grants; one transaction creates the repository once a quorum of
+//! agents has signed receipts.
 //!
-//! The content goes from the command to the agents and never through here.
+//! The CLI sends the content directly to the agents, never through the API.
 
-use super::fileservers::noting;
-use super::problem::{Answer, Problem};
-use super::repositories::check_wanted;
-use super::shapes::{Changed, FinishImport, ImportCopy, ImportPlan, PlanImport, RepositoryShown};
-use super::state::Api;
+use super::fileservers::with_audit;
+use super::error::{ApiResult, ApiError};
+use super::repositories::check_replication_factor;
+use super::types::{ChangeResponse, FinishImportRequest, ImportTarget, ImportPlan, PlanImportRequest, RepositoryDetails};
+use super::state::ApiState;
 use crate::clock;
-use crate::database::{Database, fileservers, parts, repositories};
+use crate::database::{Database, fileservers, components, repositories};
 use crate::model::Millis;
 use crate::model::checksum::Checksum;
-use crate::model::fleet::{Fileserver, Health, Intent, LONGEST_NAME, is_repository_name, quorum};
-use crate::model::grant::{End, Part, Receipt, Role, SignedReceipt};
+use crate::model::fleet::{Fileserver, Health, Intent, MAX_REPOSITORY_NAME_LEN, is_repository_name, quorum};
+use crate::model::grant::{Endpoint, Component, Receipt, Role, SignedReceipt};
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::operator::Operator;
 use crate::repair::placement;
@@ -21,201 +22,207 @@ use axum::Json;
 use axum::extract::{Path, State};
 use std::collections::{BTreeMap, BTreeSet};
 
-/// How long an import's grants are good for, whatever its size: it is indexed and walked after its last byte.
-const GRANT_FOR: Millis = 24 * 3_600_000;
-/// The slowest line that has time to bring all of it before that, in bytes a millisecond: two megabits a second.
-const SLOWEST: i64 = 250;
+/// Base lifetime of import grants. Covers indexing and the connectivity check after the upload.
+const BASE_GRANT_TTL: Millis = 24 * 3_600_000;
+/// Slowest supported upload bandwidth in bytes per millisecond (2 Mbit/s). Extends the grant
+/// lifetime by size.
+const MIN_BYTES_PER_MS: i64 = 250;
 
-/// `POST /api/v1/imports`: chooses fileservers and signs a grant for each. Asked again for an import under
-/// way, it answers with that one; others take the places of fileservers that are gone, or were found full.
+/// `POST /api/v1/imports`: selects fileservers and signs a grant for each. For an import in
+/// progress, returns the existing plan with unavailable or full fileservers replaced.
 ///
 /// # Errors
-/// When the name is taken or none, fewer fileservers than a quorum can take it, or the engine fails.
-pub async fn plan(State(api): State<Api>, who: Operator, Json(ask): Json<PlanImport>) -> Answer<ImportPlan> {
-    check_repository_name(&ask.name)?;
-    check_wanted(ask.wanted)?;
-    if repositories::by_name(&api.db, &ask.name).await?.is_some() {
-        return Err(Problem::refused(format!("there is a repository {:?} already", ask.name)));
+/// Fails if the name is invalid or taken, if fewer than a quorum of replicas can be placed, or on a
+/// database error.
+pub async fn plan(State(api): State<ApiState>, operator: Operator, Json(request): Json<PlanImportRequest>) -> ApiResult<ImportPlan> {
+    check_repository_name(&request.name)?;
+    check_replication_factor(request.replication_factor)?;
+    if repositories::by_name(&api.db, &request.name).await?.is_some() {
+        return Err(ApiError::refused(format!("repository {:?} already exists", request.name)));
     }
     let all = fileservers::all(&api.db).await?;
-    let chosen = choose(&api, &all, &ask, Vec::new())?;
-    if ask.dry_run {
-        return Ok(Json(answer(&api, RepositoryId(0), &ask, &all, &chosen)));
+    let chosen = choose_fileservers(&api, &all, &request, Vec::new())?;
+    if request.dry_run {
+        return Ok(Json(build_plan(&api, RepositoryId(0), &request, &all, &chosen)));
     }
-    let db = planning(&api, &who, &ask, &all, &chosen);
+    let db = audited_db(&api, &operator, &request, &all, &chosen);
     let import =
-        repositories::plan_import(&db, &ask.name, ask.object_format, ask.wanted, ask.bytes, &chosen).await?;
-    if import.object_format != ask.object_format {
-        return Err(Problem::refused(format!(
-            "an import of {:?} with object format {} is under way",
-            ask.name, import.object_format
+        repositories::plan_import(&db, &request.name, request.object_format, request.replication_factor, request.bytes, &chosen).await?;
+    if import.object_format != request.object_format {
+        return Err(ApiError::refused(format!(
+            "an import of {:?} with object format {} is in progress",
+            request.name, import.object_format
         )));
     }
-    let ask = PlanImport { wanted: import.wanted, ..ask };
+    let request = PlanImportRequest { replication_factor: import.replication_factor, ..request };
     let planned = import.fileservers.len();
-    let mut places = import.fileservers;
-    places.retain(|id| is_usable(&all, &ask.full, *id));
-    if places.len() < planned {
-        // Those that can go on do: they may have all of it already.
-        places = choose(&api, &all, &ask, places)?;
-        let db = planning(&api, &who, &ask, &all, &places);
-        repositories::replan_import(&db, import.id, &places).await?;
+    let mut placements = import.fileservers;
+    placements.retain(|id| is_usable(&all, &request.full, *id));
+    if placements.len() < planned {
+        // Keep the usable fileservers: they may already have all the data.
+        placements = choose_fileservers(&api, &all, &request, placements)?;
+        let db = audited_db(&api, &operator, &request, &all, &placements);
+        repositories::replan_import(&db, import.id, &placements).await?;
     }
-    Ok(Json(answer(&api, import.id, &ask, &all, &places)))
+    Ok(Json(build_plan(&api, import.id, &request, &all, &placements)))
 }
 
-/// Fileservers for all copies, `kept` among them; none that was found full.
-fn choose(
-    api: &Api,
+/// Selects fileservers for all replicas, including those already chosen and excluding those
+/// reported full.
+fn choose_fileservers(
+    api: &ApiState,
     all: &[Fileserver],
-    ask: &PlanImport,
-    kept: Vec<FileserverId>,
-) -> Result<Vec<FileserverId>, Problem> {
-    let able = all.iter().filter(|one| !ask.full.contains(&one.name));
+    request: &PlanImportRequest,
+    retained: Vec<FileserverId>,
+) -> Result<Vec<FileserverId>, ApiError> {
+    let candidates = all.iter().filter(|fileserver| !request.full.contains(&fileserver.name));
     let view = FleetView {
-        fileservers: able.map(|one| (one.id, one.clone())).collect(),
-        fill_limit: api.fill_limit,
+        fileservers: candidates.map(|fileserver| (fileserver.id, fileserver.clone())).collect(),
+        fill_limit: api.max_utilization,
         ..FleetView::default()
     };
-    // Chance only spreads equals: the name and the moment are enough of it.
-    let seed = blake3::hash(format!("{}\0{}", ask.name, clock::now()).as_bytes());
+    // Randomness only breaks ties, so the name and the time are a sufficient seed.
+    let seed = blake3::hash(format!("{}\0{}", request.name, clock::now()).as_bytes());
     let seed = seed.as_bytes().iter().take(8).fold(0_u64, |seed, byte| seed << 8 | u64::from(*byte));
-    let chosen = placement::rest_of_new(&view, kept, ask.wanted, ask.bytes, seed);
-    let needed = quorum(ask.wanted);
+    let chosen = placement::complete_placement(&view, retained, request.replication_factor, request.bytes, seed);
+    let needed = quorum(request.replication_factor);
     if u32::try_from(chosen.len()).unwrap_or(u32::MAX) < needed {
-        let why = placement::missing_place(&view, &chosen, ask.bytes);
+        let why = placement::explain_shortfall(&view, &chosen, request.bytes);
         let why = why.map_or_else(String::new, |why| format!(": {why}"));
-        return Err(Problem::refused(format!(
-            "{} of {} wanted copies of {} can be placed, {needed} are needed{why}",
+        return Err(ApiError::refused(format!(
+            "only {} of {} replicas of {} can be placed, {needed} are required{why}",
             chosen.len(),
-            ask.wanted,
-            ask.name
+            request.replication_factor,
+            request.name
         ))
-        .hint("`trued fileserver list` shows which serve, are online and have room"));
+        .hint("`trued fileserver list` shows which fileservers are serving, online and have free space"));
     }
     Ok(chosen)
 }
 
-/// The database for a plan, with who makes it and where copies are to be.
-fn planning(
-    api: &Api,
-    who: &Operator,
-    ask: &PlanImport,
+/// Returns a database handle that audits the plan with its fileservers.
+fn audited_db(
+    api: &ApiState,
+    operator: &Operator,
+    request: &PlanImportRequest,
     all: &[Fileserver],
-    places: &[FileserverId],
+    placements: &[FileserverId],
 ) -> Database {
-    let chosen = all.iter().filter(|one| places.contains(&one.id));
-    let names: Vec<_> = chosen.map(|one| one.name.as_str()).collect();
-    let detail = serde_json::json!({ "wanted": ask.wanted, "fileservers": names });
-    noting(api, who, "repo.plan-import", &ask.name, None, detail)
+    let chosen = all.iter().filter(|fileserver| placements.contains(&fileserver.id));
+    let names: Vec<_> = chosen.map(|fileserver| fileserver.name.as_str()).collect();
+    let detail = serde_json::json!({ "wanted": request.replication_factor, "fileservers": names });
+    with_audit(api, operator, "repo.plan-import", &request.name, None, detail)
 }
 
-/// Whether an import can go on where it was planned. How much room there is now does not tell: it may have taken it.
-fn is_usable(all: &[Fileserver], full: &[String], place: FileserverId) -> bool {
-    all.iter().any(|one| {
-        one.id == place
-            && one.health == Health::Online
-            && one.intent == Intent::Serve
-            && !full.contains(&one.name)
+/// Whether an import can continue on a planned fileserver. Ignores free space, which the import
+/// itself may have used.
+fn is_usable(all: &[Fileserver], full: &[String], placement_id: FileserverId) -> bool {
+    all.iter().any(|fileserver| {
+        fileserver.id == placement_id
+            && fileserver.health == Health::Online
+            && fileserver.intent == Intent::Serve
+            && !full.contains(&fileserver.name)
     })
 }
 
-fn answer(
-    api: &Api,
+fn build_plan(
+    api: &ApiState,
     id: RepositoryId,
-    ask: &PlanImport,
+    request: &PlanImportRequest,
     all: &[Fileserver],
-    places: &[FileserverId],
+    placements: &[FileserverId],
 ) -> ImportPlan {
-    let expires = clock::now() + lasting(ask.bytes);
-    let copies = places.iter().filter_map(|place| all.iter().find(|one| one.id == *place)).map(|one| {
-        let grant = if id.0 == 0 { String::new() } else { (api.hooks.sign_import)(id, one, expires) };
-        let to = End { name: one.name.clone(), url: one.url.clone() };
-        ImportCopy { to, rack: one.rack.clone(), grant }
+    let expires = clock::now() + grant_ttl(request.bytes);
+    let copies = placements.iter().filter_map(|placement_id| all.iter().find(|fileserver| fileserver.id == *placement_id)).map(|fileserver| {
+        let grant = if id.0 == 0 { String::new() } else { (api.hooks.sign_import)(id, fileserver, expires) };
+        let to = Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() };
+        ImportTarget { to, rack: fileserver.rack.clone(), grant }
     });
     ImportPlan {
         id,
-        name: ask.name.clone(),
-        wanted: ask.wanted,
-        quorum: quorum(ask.wanted),
-        copies: copies.collect(),
+        name: request.name.clone(),
+        replication_factor: request.replication_factor,
+        quorum: quorum(request.replication_factor),
+        replicas: copies.collect(),
     }
 }
 
-/// How long the grants of an import of so many bytes last.
-fn lasting(bytes: i64) -> Millis {
-    GRANT_FOR + bytes.max(0) / SLOWEST
+/// Returns the grant lifetime for an import of the given size.
+fn grant_ttl(bytes: i64) -> Millis {
+    BASE_GRANT_TTL + bytes.max(0) / MIN_BYTES_PER_MS
 }
 
-/// `POST /api/v1/imports/{id}/finish`: checks the agents' words; with a quorum of the same checksum the
-/// repository exists. A fileserver that is drained by now gets no copy: whoever drains it may have been told that it is
-/// done.
+/// `POST /api/v1/imports/{id}/finish`: verifies the agents' receipts and creates the repository if
+/// a quorum has the same checksum. Skips fileservers drained since planning, because the drain may
+/// already have been reported complete.
 ///
 /// # Errors
-/// When there is no such import, a word is not an agent's, fewer than a quorum agree, or the engine fails.
+/// Fails if the import does not exist, a receipt is invalid, no quorum agrees, or on a database
+/// error.
 pub async fn finish(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(id): Path<i64>,
-    Json(ask): Json<FinishImport>,
-) -> Answer<RepositoryShown> {
+    Json(request): Json<FinishImportRequest>,
+) -> ApiResult<RepositoryDetails> {
     let id = RepositoryId(id);
     let import = repositories::import(&api.db, id)
         .await?
-        .ok_or_else(|| Problem::not_found(format!("no import of number {id} is under way")))?;
-    let parts = parts::list(&api.db).await?;
+        .ok_or_else(|| ApiError::not_found(format!("no import with ID {id} is in progress")))?;
+    let parts = components::list(&api.db).await?;
     let all = fileservers::all(&api.db).await?;
     let mut holders: BTreeMap<FileserverId, Receipt> = BTreeMap::new();
     let mut drained = BTreeSet::new();
-    for signed in &ask.receipts {
-        let receipt = open(&api, signed, id, &parts)?;
-        let holder = all.iter().find(|one| one.name == receipt.fileserver);
-        let holder = holder.filter(|one| import.fileservers.contains(&one.id)).ok_or_else(|| {
-            Problem::refused(format!("{} is not among the fileservers of this import", receipt.fileserver))
+    for signed in &request.receipts {
+        let receipt = verify_receipt(&api, signed, id, &parts)?;
+        let holder = all.iter().find(|fileserver| fileserver.name == receipt.fileserver);
+        let holder = holder.filter(|fileserver| import.fileservers.contains(&fileserver.id)).ok_or_else(|| {
+            ApiError::refused(format!("{} is not a fileserver of this import", receipt.fileserver))
         })?;
         if holder.intent == Intent::Serve {
             holders.insert(holder.id, receipt);
         } else {
-            drained.insert(format!("{} is to {}", holder.name, holder.intent));
+            drained.insert(format!("{} is set to {}", holder.name, holder.intent));
         }
     }
-    let agreed = agreed(&holders, quorum(import.wanted));
-    let (checksum, agreeing) = agreed.map_err(|problem| without(problem, drained))?;
-    let detail = serde_json::json!({ "copies": agreeing.len(), "wanted": import.wanted });
-    let db = noting(&api, &who, "repo.import", &import.name, ask.reason.as_deref(), detail);
+    let outcome = find_quorum(&holders, quorum(import.replication_factor));
+    let (checksum, agreeing) = outcome.map_err(|problem| with_skipped_fileservers(problem, drained))?;
+    let detail = serde_json::json!({ "copies": agreeing.len(), "wanted": import.replication_factor });
+    let db = with_audit(&api, &operator, "repo.import", &import.name, request.reason.as_deref(), detail);
     let repository = repositories::finish_import(&db, id, &checksum, &agreeing).await?;
-    Ok(Json(super::repositories::shown(&api, repository).await?))
+    Ok(Json(super::repositories::details(&api, repository).await?))
 }
 
-/// `POST /api/v1/imports/{id}/abandon`: forgets an import that will not be finished.
+/// `POST /api/v1/imports/{id}/abandon`: discards an unfinished import.
 ///
 /// # Errors
-/// When there is no such import, or the engine fails.
-pub async fn abandon(State(api): State<Api>, who: Operator, Path(id): Path<i64>) -> Answer<Changed> {
+/// Fails if the import does not exist, or on a database error.
+pub async fn abandon(State(api): State<ApiState>, operator: Operator, Path(id): Path<i64>) -> ApiResult<ChangeResponse> {
     let id = RepositoryId(id);
     let import = repositories::import(&api.db, id)
         .await?
-        .ok_or_else(|| Problem::not_found(format!("no import of number {id} is under way")))?;
+        .ok_or_else(|| ApiError::not_found(format!("no import with ID {id} is in progress")))?;
     let detail = serde_json::json!({ "id": id });
-    let db = noting(&api, &who, "repo.abandon-import", &import.name, None, detail);
+    let db = with_audit(&api, &operator, "repo.abandon-import", &import.name, None, detail);
     repositories::abandon_import(&db, id).await?;
-    Ok(Json(Changed { message: format!("the import of {} is given up", import.name), changed: true }))
+    Ok(Json(ChangeResponse { message: format!("import of {} abandoned", import.name), changed: true }))
 }
 
-fn open(api: &Api, signed: &SignedReceipt, id: RepositoryId, parts: &[Part]) -> Result<Receipt, Problem> {
+fn verify_receipt(api: &ApiState, signed: &SignedReceipt, id: RepositoryId, parts: &[Component]) -> Result<Receipt, ApiError> {
     let key_of = |name: &str| parts.iter().find(|part| part.id == name && part.role == Role::Agent)?.key();
-    let receipt = signed.open(key_of).map_err(|error| Problem::refused(format!("a receipt: {error}")))?;
+    let receipt = signed.verify(key_of).map_err(|error| ApiError::refused(format!("invalid receipt: {error}")))?;
     if receipt.fleet != api.fleet || receipt.repository != id {
-        return Err(Problem::refused("a receipt is about another repository or fleet"));
+        return Err(ApiError::refused("a receipt belongs to another repository or fleet"));
     }
     Ok(receipt)
 }
 
-/// The checksum that a quorum has, and who has it.
-fn agreed(
+/// Returns the checksum that a quorum agrees on, and the agreeing fileservers with their replica
+/// sizes.
+fn find_quorum(
     holders: &BTreeMap<FileserverId, Receipt>,
     quorum: u32,
-) -> Result<(Checksum, Vec<(FileserverId, i64)>), Problem> {
+) -> Result<(Checksum, Vec<(FileserverId, i64)>), ApiError> {
     let with = |checksum: &Checksum| -> Vec<_> {
         let same = holders.iter().filter(|(_, receipt)| receipt.checksum == *checksum);
         same.map(|(id, receipt)| (*id, receipt.bytes)).collect()
@@ -228,31 +235,31 @@ fn agreed(
         Some((checksum, same)) if u32::try_from(same.len()).is_ok_and(|count| count >= quorum) => {
             Ok((checksum, same))
         }
-        best => Err(Problem::refused(format!(
-            "{} of {quorum} needed copies agree",
+        best => Err(ApiError::refused(format!(
+            "only {} of {quorum} required replicas agree",
             best.map_or(0, |(_, same)| same.len())
         ))),
     }
 }
 
-/// Too few copies, with the fileservers whose copies were left out.
-fn without(problem: Problem, drained: BTreeSet<String>) -> Problem {
+/// Adds the skipped fileservers to a no-quorum error.
+fn with_skipped_fileservers(problem: ApiError, drained: BTreeSet<String>) -> ApiError {
     if drained.is_empty() {
         return problem;
     }
     let drained = drained.into_iter().collect::<Vec<_>>().join(", ");
-    Problem::refused(format!("{}: {drained}", problem.message))
-        .hint("import it again: other fileservers take their places")
+    ApiError::refused(format!("{}: {drained}", problem.message))
+        .hint("run the import again to select other fileservers")
 }
 
-/// A name for a repository must be one.
+/// Validates a repository name.
 ///
 /// # Errors
-/// When it is none.
-pub fn check_repository_name(name: &str) -> Result<(), Problem> {
+/// Fails if the name is invalid.
+pub fn check_repository_name(name: &str) -> Result<(), ApiError> {
     if !is_repository_name(name) {
-        return Err(Problem::bad_request(format!(
-            "{name:?} is not a name for a repository: no empty part, no '.' or '..' as a part, no '@', no control character, not a bare number, at most {LONGEST_NAME} bytes"
+        return Err(ApiError::bad_request(format!(
+            "invalid repository name {name:?}: it must not have an empty, '.' or '..' segment, contain '@' or control characters, be a bare number, or exceed {MAX_REPOSITORY_NAME_LEN} bytes"
         )));
     }
     Ok(())
@@ -273,29 +280,30 @@ mod tests {
         }
     }
 
-    // After its last byte each agent refused to publish it, and the next run began anew.
+    // Regression test: grants expired during the upload, so agents rejected the import and the next
+    // run started over.
     #[test]
-    fn grants_outlast_a_large_repository_on_a_slow_line() {
+    fn grants_outlast_slow_large_upload() {
         let (bytes, ten_megabits): (i64, i64) = (200 << 30, 1_250);
-        let coming = bytes / ten_megabits;
-        assert!(coming > GRANT_FOR && lasting(bytes) > coming + GRANT_FOR / 2);
-        assert_eq!(lasting(-1), GRANT_FOR);
+        let upload_ms = bytes / ten_megabits;
+        assert!(upload_ms > BASE_GRANT_TTL && grant_ttl(bytes) > upload_ms + BASE_GRANT_TTL / 2);
+        assert_eq!(grant_ttl(-1), BASE_GRANT_TTL);
     }
 
     #[test]
-    fn a_quorum_must_have_the_same_checksum() {
+    fn quorum_requires_matching_checksums() {
         let holders = |sums: &[u8]| -> BTreeMap<_, _> {
             sums.iter().zip(1..).map(|(sum, id)| (FileserverId(id), receipt(*sum))).collect()
         };
-        let (checksum, same) = agreed(&holders(&[7, 8, 7]), 2).unwrap();
+        let (checksum, same) = find_quorum(&holders(&[7, 8, 7]), 2).unwrap();
         assert_eq!((checksum.sum[0], same), (7, vec![(FileserverId(1), 10), (FileserverId(3), 10)]));
-        assert!(agreed(&holders(&[7, 8, 9]), 2).is_err());
-        assert!(agreed(&holders(&[7]), 2).is_err());
-        assert!(agreed(&holders(&[]), 1).is_err());
+        assert!(find_quorum(&holders(&[7, 8, 9]), 2).is_err());
+        assert!(find_quorum(&holders(&[7]), 2).is_err());
+        assert!(find_quorum(&holders(&[]), 1).is_err());
     }
 
     #[test]
-    fn names_that_could_be_taken_for_something_else_are_refused() {
+    fn rejects_ambiguous_repository_names() {
         for good in ["trued", "group/sub/repo", "Ünïcode", "a.b-c_d"] {
             assert!(check_repository_name(good).is_ok(), "{good}");
         }

@@ -1,93 +1,94 @@
-//! Limits: what holds, who owns it, and setting them while everything runs.
+//! Endpoints that list limits with their sources and override them at run time.
 
-use super::problem::{Answer, Problem, did_you_mean, reason};
-use super::shapes::{Changed, LimitList, LimitRow, SetLimit};
-use super::state::Api;
+use super::error::{ApiResult, ApiError, did_you_mean, reason};
+use super::types::{ChangeResponse, LimitList, LimitDetails, SetLimit};
+use super::state::ApiState;
 use crate::database::limits;
 use crate::model::operator::Operator;
-use crate::repair::limits::{Held, LimitError, Limits};
+use crate::repair::limits::{EffectiveLimit, LimitError, LimitOverrides};
 use axum::Json;
 use axum::extract::{Path, State};
 
 /// `GET /api/v1/limits`
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn list(State(api): State<Api>) -> Answer<LimitList> {
+/// Fails on a database error.
+pub async fn list(State(api): State<ApiState>) -> ApiResult<LimitList> {
     Ok(Json(LimitList { limits: rows(&api).await? }))
 }
 
-/// All limits as they hold now.
-pub(super) async fn rows(api: &Api) -> Result<Vec<LimitRow>, Problem> {
+/// Returns all limits with their effective values.
+pub(super) async fn rows(api: &ApiState) -> Result<Vec<LimitDetails>, ApiError> {
     let rows = limits::all(&api.db).await?;
     let set = pairs(&rows);
-    let written = api.limited.repairs.now();
-    let known = Limits { repairs: &written, in_flight: api.limited.in_flight, set: &set };
-    Ok(known.all().into_iter().map(|held| row(held, &rows)).collect())
+    let definitions = api.limits.repairs.snapshot();
+    let known = LimitOverrides { repairs: &definitions, in_flight: api.limits.in_flight, overrides: &set };
+    Ok(known.all().into_iter().map(|effective| row(effective, &rows)).collect())
 }
 
-/// `PUT /api/v1/limits/{name}`: sets it, or gives it back to its file (no value).
+/// `PUT /api/v1/limits/{name}`: overrides a limit, or removes the override if no value is given.
 ///
 /// # Errors
-/// When there is no such limit, its value is not within its bounds, there is no reason, or the engine fails.
+/// Fails if the limit does not exist, the value is out of range, the reason is missing, or on a
+/// database error.
 pub async fn set(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<SetLimit>,
-) -> Answer<Changed> {
-    let reason = reason(&ask.reason)?;
+    Json(request): Json<SetLimit>,
+) -> ApiResult<ChangeResponse> {
+    let reason = reason(&request.reason)?;
     let rows = limits::all(&api.db).await?;
     let set = pairs(&rows);
-    let written = api.limited.repairs.now();
-    let known = Limits { repairs: &written, in_flight: api.limited.in_flight, set: &set };
-    let refused = |error: LimitError| refused(&error, &known);
-    let held = known.held(&name).ok_or_else(|| {
-        let problem = refused(LimitError::Unknown { name: name.clone() });
+    let definitions = api.limits.repairs.snapshot();
+    let known = LimitOverrides { repairs: &definitions, in_flight: api.limits.in_flight, overrides: &set };
+    let to_api_error = |error: LimitError| to_api_error(&error, &known);
+    let effective = known.effective(&name).ok_or_else(|| {
+        let problem = to_api_error(LimitError::Unknown { name: name.clone() });
         if (api.hooks.goals)().iter().all(|goal| goal.name != name) {
             return problem;
         }
         problem.hint(format!(
-            "it is a goal: `trued goal set {name} --param NAME=VALUE --reason TEXT` sets its limits"
+            "{name} is a goal: set its limits with `trued goal set {name} --param NAME=VALUE --reason TEXT`"
         ))
     })?;
-    let value = ask.value.map(|text| known.read(&name, &text)).transpose().map_err(refused)?;
-    let owner = if value.is_some() { "run time" } else { written_in(&name) };
-    let message = format!("{name} is {} ({owner}); it was {}", value.unwrap_or(held.written), held.value);
-    if ask.dry_run {
-        return Ok(Json(Changed { message: format!("{message}: not done"), changed: false }));
+    let value = request.value.map(|text| known.parse_value(&name, &text)).transpose().map_err(to_api_error)?;
+    let owner = if value.is_some() { "run time" } else { default_source(&name) };
+    let message = format!("{name} is {} ({owner}); it was {}", value.unwrap_or(effective.configured), effective.value);
+    if request.dry_run {
+        return Ok(Json(ChangeResponse { message: format!("{message} (dry run)"), changed: false }));
     }
-    let changed = limits::set(&api.db, &name, value, &who.name, reason).await?;
-    Ok(Json(Changed { message, changed }))
+    let changed = limits::set(&api.db, &name, value, &operator.name, reason).await?;
+    Ok(Json(ChangeResponse { message, changed }))
 }
 
-fn pairs(rows: &[limits::SetLimit]) -> Vec<(String, i64)> {
+fn pairs(rows: &[limits::LimitOverride]) -> Vec<(String, i64)> {
     rows.iter().map(|row| (row.name.clone(), row.value)).collect()
 }
 
-/// Who owns a limit that nobody set at run time.
-fn written_in(name: &str) -> &'static str {
-    if name == crate::repair::limits::FLEET { "configuration" } else { "file" }
+/// Returns the source of a limit that has no run-time override.
+fn default_source(name: &str) -> &'static str {
+    if name == crate::repair::limits::FLEET_IN_FLIGHT { "configuration" } else { "file" }
 }
 
-fn row(held: Held, rows: &[limits::SetLimit]) -> LimitRow {
-    let set = rows.iter().find(|row| held.set && row.name == held.name);
-    LimitRow {
-        owner: if held.set { "run time" } else { written_in(&held.name) }.to_owned(),
-        who: set.map(|row| row.who.clone()),
+fn row(effective: EffectiveLimit, rows: &[limits::LimitOverride]) -> LimitDetails {
+    let set = rows.iter().find(|row| effective.overridden && row.name == effective.name);
+    LimitDetails {
+        owner: if effective.overridden { "run time" } else { default_source(&effective.name) }.to_owned(),
+        actor: set.map(|row| row.actor.clone()),
         at: set.map(|row| row.at),
         reason: set.and_then(|row| row.reason.clone()),
-        name: held.name,
-        value: held.value,
-        written: held.written,
-        allowed: held.allowed,
+        name: effective.name,
+        value: effective.value,
+        configured: effective.configured,
+        allowed: effective.allowed,
     }
 }
 
-fn refused(error: &LimitError, known: &Limits<'_>) -> Problem {
-    let LimitError::Unknown { name } = error else { return Problem::bad_request(error.to_string()) };
-    let names: Vec<String> = known.all().into_iter().map(|held| held.name).collect();
-    let near = did_you_mean(name, names.iter().map(String::as_str));
-    Problem::not_found(error.to_string())
-        .hint(near.unwrap_or_else(|| "trued limits show lists them".to_owned()))
+fn to_api_error(error: &LimitError, known: &LimitOverrides<'_>) -> ApiError {
+    let LimitError::Unknown { name } = error else { return ApiError::bad_request(error.to_string()) };
+    let names: Vec<String> = known.all().into_iter().map(|effective| effective.name).collect();
+    let suggestion = did_you_mean(name, names.iter().map(String::as_str));
+    ApiError::not_found(error.to_string())
+        .hint(suggestion.unwrap_or_else(|| "list limits with trued limits show".to_owned()))
 }

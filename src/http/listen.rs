@@ -1,67 +1,69 @@
-//! Listening: beyond loopback only with a certificate, so that no token travels in the open. Pages of workers and
-//! routers know no tokens, and stay on loopback.
+//! Binds and serves the HTTP listeners. The API needs a certificate to listen beyond loopback, so
+//! that tokens are never sent in clear text. Worker and router status endpoints have no
+//! authentication and stay on loopback.
 //!
-//! Whoever asks for an address says what gave it (a flag, a variable, a line of a file): an error names that.
+//! Callers pass the source of the address (a flag, variable or config line) for use in error
+//! messages.
 
-use super::state::Api;
-use crate::clients::{self, Bounds};
+use super::state::ApiState;
+use crate::clients::{self, ListenerLimits};
 use crate::shutdown::Shutdown;
-use crate::tls::Certificate;
+use crate::tls::ServerCertificate;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::net::TcpListener;
 
-/// Browsers, commands and programs at a time.
-const BOUNDS: Bounds = Bounds { connections: 1_024, gone_after: Duration::from_mins(1) };
+/// Connection limits of the API listener.
+const CONNECTION_LIMITS: ListenerLimits = ListenerLimits { connections: 1_024, send_timeout: Duration::from_mins(1) };
 
-/// Why an address cannot be listened on; `given`: what it was given by.
+/// Failure to bind a listen address.
 #[derive(Debug, thiserror::Error)]
 pub enum ListenError {
-    /// Others could reach it.
+    /// An unauthenticated endpoint was given a non-loopback address.
     #[error(
-        "{given} gives {address}, which others can reach: these pages ask for no token, so only addresses on loopback are allowed"
+        "{given} is set to {address}, but these endpoints have no authentication and must listen on loopback"
     )]
     NotLoopback {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// What gave it.
+        /// The flag, variable or config key that supplied the address.
         given: String,
     },
-    /// Others could reach it, and tokens would travel as they are.
+    /// The API was given a non-loopback address without TLS.
     #[error(
-        "{given} gives {address}, which others can reach: that needs http.certificate and http.certificate_key, so that no token travels in the open"
+        "{given} is set to {address}, which is not loopback: this requires http.certificate and http.certificate_key so that tokens are encrypted"
     )]
     NoCertificate {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// What gave it.
+        /// The flag, variable or config key that supplied the address.
         given: String,
     },
-    /// Another program has the port.
-    #[error("{address} is in use by another program; give another address with {given}")]
+    /// Another process is using the port.
+    #[error("{address} is already in use; set another address with {given}")]
     InUse {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// What gave it.
+        /// The flag, variable or config key that supplied the address.
         given: String,
     },
-    /// The system refused.
-    #[error("cannot listen on {address}, which {given} gives: {why}")]
+    /// The operating system rejected the bind.
+    #[error("cannot listen on {address} (from {given}): {why}")]
     Refused {
-        /// The address.
+        /// The listen address.
         address: SocketAddr,
-        /// What gave it.
+        /// The flag, variable or config key that supplied the address.
         given: String,
-        /// The system's words.
+        /// The operating system's error.
         why: std::io::Error,
     },
 }
 
-/// Takes an address that is on loopback.
+/// Binds a loopback address.
 ///
 /// # Errors
-/// As [`ListenError`].
+/// See [`ListenError`].
 pub async fn bind(address: SocketAddr, given: &str) -> Result<TcpListener, ListenError> {
     if !address.ip().is_loopback() {
         return Err(ListenError::NotLoopback { address, given: given.to_owned() });
@@ -69,25 +71,25 @@ pub async fn bind(address: SocketAddr, given: &str) -> Result<TcpListener, Liste
     bind_anywhere(address, given).await
 }
 
-/// Takes an address for the API, which others may reach where it speaks TLS.
+/// Binds the API address. A non-loopback address requires TLS.
 ///
 /// # Errors
-/// As [`ListenError`].
+/// See [`ListenError`].
 pub async fn bind_api(
     address: SocketAddr,
     given: &str,
-    speaks_tls: bool,
+    has_tls: bool,
 ) -> Result<TcpListener, ListenError> {
-    if !(speaks_tls || address.ip().is_loopback()) {
+    if !(has_tls || address.ip().is_loopback()) {
         return Err(ListenError::NoCertificate { address, given: given.to_owned() });
     }
     bind_anywhere(address, given).await
 }
 
-/// Takes an address that others may reach, for what knows who may.
+/// Binds any address, for services that do their own authorization.
 ///
 /// # Errors
-/// As [`ListenError`].
+/// See [`ListenError`].
 pub async fn bind_anywhere(address: SocketAddr, given: &str) -> Result<TcpListener, ListenError> {
     let given = || given.to_owned();
     TcpListener::bind(address).await.map_err(|why| match why.kind() {
@@ -96,9 +98,10 @@ pub async fn bind_anywhere(address: SocketAddr, given: &str) -> Result<TcpListen
     })
 }
 
-/// Answers until the program stops; requests under way are finished. With a certificate, clients speak TLS.
-pub async fn serve(listener: TcpListener, certificate: Option<Arc<Certificate>>, api: Api, tasks: Shutdown) {
-    clients::serve(listener, certificate, BOUNDS, super::router(api), tasks).await;
+/// Serves the API until shutdown and completes in-flight requests. Uses TLS if a certificate is
+/// given.
+pub async fn serve(listener: TcpListener, certificate: Option<Arc<ServerCertificate>>, api: ApiState, tasks: Shutdown) {
+    clients::serve(listener, certificate, CONNECTION_LIMITS, super::router(api), tasks).await;
 }
 
 #[cfg(test)]
@@ -106,28 +109,28 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn an_address_that_others_can_reach_is_refused() {
+    async fn rejects_non_loopback_address() {
         let error = bind("0.0.0.0:0".parse().unwrap(), "worker.listen").await.unwrap_err();
-        let said = error.to_string();
-        assert!(said.starts_with("worker.listen gives 0.0.0.0:0, ") && said.contains("loopback"), "{said}");
+        let message = error.to_string();
+        assert!(message.starts_with("worker.listen is set to 0.0.0.0:0, ") && message.contains("loopback"), "{message}");
     }
 
     #[tokio::test]
-    async fn the_api_listens_beyond_loopback_with_a_certificate_alone() {
+    async fn api_requires_tls_beyond_loopback() {
         let address = "0.0.0.0:0".parse().unwrap();
-        let said = bind_api(address, "--listen", false).await.unwrap_err().to_string();
-        assert!(said.contains("that needs http.certificate"), "{said}");
+        let message = bind_api(address, "--listen", false).await.unwrap_err().to_string();
+        assert!(message.contains("this requires http.certificate"), "{message}");
         assert!(bind_api(address, "--listen", true).await.is_ok());
     }
 
     #[tokio::test]
-    async fn a_port_in_use_is_said_in_one_sentence() {
+    async fn reports_port_in_use() {
         let taken = bind("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
         let address = taken.local_addr().unwrap();
         let error = bind(address, "router.pages").await.unwrap_err();
         assert_eq!(
             error.to_string(),
-            format!("{address} is in use by another program; give another address with router.pages")
+            format!("{address} is already in use; set another address with router.pages")
         );
     }
 }

@@ -1,14 +1,14 @@
-//! Muting health codes, and warnings that one goal is unmet, for a while: what is known of raises no alarm. A mute runs
-//! out by itself, and is audited.
+//! Endpoints that temporarily mute health codes and unmet-goal warnings. Mutes expire automatically
+//! and are audited.
 
-use super::codes::{ALL, muted};
-use super::fileservers::noting;
-use super::problem::{Answer, Problem, did_you_mean, reason};
-use super::shapes::{Changed, Confirmed, MuteCode};
-use super::state::Api;
-use super::steering::{self, ends, moment};
+use super::health_checks::{ALL, muted};
+use super::fileservers::with_audit;
+use super::error::{ApiResult, ApiError, did_you_mean, reason};
+use super::types::{ChangeResponse, ChangeRequest, MuteRequest};
+use super::state::ApiState;
+use super::overrides::{self, resolve_expiry, format_timestamp};
 use crate::database::{goals, pauses};
-use crate::goal::text::nearest;
+use crate::goal::diagnostic::nearest;
 use crate::model::operator::Operator;
 use axum::Json;
 use axum::extract::{Path, State};
@@ -16,101 +16,103 @@ use axum::extract::{Path, State};
 /// `POST /api/v1/health/{name}/mute`
 ///
 /// # Errors
-/// When there is no such code or goal, it is never muted, the reason or the time will not do, or the engine fails.
+/// Fails if the code or goal does not exist or cannot be muted, if the reason or expiry is invalid,
+/// or on a database error.
 pub async fn mute(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<MuteCode>,
-) -> Answer<Changed> {
-    let code = known(&api, &name, command).await?;
-    let reason = reason(&ask.reason)?;
-    if let Some(page) = muted::never(&code) {
-        return Err(Problem::unsafe_now(format!("{code} is never muted: it cannot wait"))
-            .hint(format!("docs/runbook/{page}.md says what to do")));
+    Json(request): Json<MuteRequest>,
+) -> ApiResult<ChangeResponse> {
+    let code = resolve_code(&api, &name, mute_command).await?;
+    let reason = reason(&request.reason)?;
+    if let Some(page) = muted::unmutable_code(&code) {
+        return Err(ApiError::unsafe_now(format!("{code} cannot be muted: it needs immediate attention"))
+            .hint(format!("see docs/runbook/{page}.md")));
     }
-    let until = ends("a mute", api.db.now().await?, ask.until, ask.for_ms)?;
-    let end = moment(until);
-    if ask.dry_run {
-        return Ok(Json(Changed { message: format!("{code} would be muted until {end}"), changed: false }));
+    let until = resolve_expiry("a mute", api.db.now().await?, request.until, request.for_ms)?;
+    let end = format_timestamp(until);
+    if request.dry_run {
+        return Ok(Json(ChangeResponse { message: format!("{code} would be muted until {end}"), changed: false }));
     }
-    let db = noting(&api, &who, "health.mute", &code, Some(reason), serde_json::json!({ "until": until }));
-    pauses::put(&db, &pauses::of_code(&code), &who.name, reason, Some(until)).await?;
-    Ok(Json(Changed { message: format!("{code} is muted until {end}"), changed: true }))
+    let db = with_audit(&api, &operator, "health.mute", &code, Some(reason), serde_json::json!({ "until": until }));
+    pauses::put(&db, &pauses::health_code_key(&code), &operator.name, reason, Some(until)).await?;
+    Ok(Json(ChangeResponse { message: format!("{code} is muted until {end}"), changed: true }))
 }
 
 /// `POST /api/v1/health/{name}/unmute`
 ///
 /// # Errors
-/// When there is no such code or goal, or the engine fails.
+/// Fails if the code or goal does not exist, or on a database error.
 pub async fn unmute(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<Confirmed>,
-) -> Answer<Changed> {
-    // A goal may have gone since.
-    let is_it = |one: &pauses::Pause| one.code().is_some_and(|code| code.eq_ignore_ascii_case(&name));
-    let was = pauses::all(&api.db).await?.into_iter().find(is_it);
-    let code = match was.as_ref().and_then(pauses::Pause::code) {
+    Json(request): Json<ChangeRequest>,
+) -> ApiResult<ChangeResponse> {
+    // Check existing mutes first: the goal may have been deleted since.
+    let matches_name = |item: &pauses::Pause| item.code().is_some_and(|code| code.eq_ignore_ascii_case(&name));
+    let existing = pauses::all(&api.db).await?.into_iter().find(matches_name);
+    let code = match existing.as_ref().and_then(pauses::Pause::code) {
         Some(code) => code.to_owned(),
-        None => known(&api, &name, ending).await?,
+        None => resolve_code(&api, &name, unmute_command).await?,
     };
-    if was.is_none() || ask.dry_run {
-        let message = match was {
-            Some(_) => format!("{code} would be told again"),
+    if existing.is_none() || request.dry_run {
+        let message = match existing {
+            Some(_) => format!("{code} would be unmuted"),
             None => format!("{code} is not muted"),
         };
-        return Ok(Json(Changed { message, changed: false }));
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    let detail = serde_json::json!({ "was": was });
-    let db = noting(&api, &who, "health.unmute", &code, ask.reason.as_deref(), detail);
-    pauses::end(&db, &pauses::of_code(&code)).await?;
-    Ok(Json(Changed { message: format!("{code} is told again"), changed: true }))
+    let detail = serde_json::json!({ "was": existing });
+    let db = with_audit(&api, &operator, "health.unmute", &code, request.reason.as_deref(), detail);
+    pauses::end(&db, &pauses::health_code_key(&code)).await?;
+    Ok(Json(ChangeResponse { message: format!("{code} is unmuted"), changed: true }))
 }
 
-/// The code of this name, or the warning of a goal, in letters of either case. `right`: what to write for a goal.
-async fn known(api: &Api, name: &str, right: fn(&str) -> String) -> Result<String, Problem> {
+/// Resolves a health code or goal warning, ignoring the case of the code. The callback formats the
+/// command suggested for a goal.
+async fn resolve_code(api: &ApiState, name: &str, format_command: fn(&str) -> String) -> Result<String, ApiError> {
     if let Some(code) = ALL.iter().find(|code| code.eq_ignore_ascii_case(name)) {
         return Ok((*code).to_owned());
     }
     if let Some(goal) = muted::goal(name) {
-        return Ok(muted::of_goal(&steering::known(api, goal).await?.goal));
+        return Ok(muted::goal_mute_name(&overrides::find_goal_status(api, goal).await?.goal));
     }
-    let problem = Problem::not_found(format!("there is no health code {name:?}"));
-    let goal = behind(name);
+    let problem = ApiError::not_found(format!("unknown health code {name:?}"));
+    let goal = strip_unmet_prefix(name);
     if goal.is_empty() {
-        return Err(problem.hint(format!("say which goal is known to be unmet: {}", right("NAME"))));
+        return Err(problem.hint(format!("specify the unmet goal: {}", format_command("NAME"))));
     }
     let states = goals::states(&api.db).await?;
-    let names = || states.iter().map(|one| one.goal.as_str());
-    let exact = names().find(|one| *one == goal);
-    // Some goals are called nearly as a code is: `headroom-remains`.
+    let names = || states.iter().map(|item| item.goal.as_str());
+    let exact = names().find(|item| *item == goal);
+    // Some goal names resemble a code, such as `headroom-remains`.
     if exact.is_none()
         && goal == name
-        && let Some(near) = did_you_mean(&name.to_uppercase(), ALL.iter().copied())
+        && let Some(suggestion) = did_you_mean(&name.to_uppercase(), ALL.iter().copied())
     {
-        return Err(problem.hint(near));
+        return Err(problem.hint(suggestion));
     }
     Err(problem.hint(match exact.or_else(|| nearest(goal, names())) {
-        Some(meant) => format!("the warning that goal {meant} is unmet is meant by {}", right(meant)),
-        None => format!("codes are: {}; of a goal that is unmet: {}:NAME", ALL.join(", "), muted::UNMET),
+        Some(closest) => format!("for the warning that goal {closest} is unmet, use {}", format_command(closest)),
+        None => format!("health codes: {}; for an unmet goal: {}:NAME", ALL.join(", "), muted::UNMET),
     }))
 }
 
-/// The goal that is meant by `GOAL_UNMET=NAME` or by its bare name.
-fn behind(name: &str) -> &str {
+/// Extracts the goal name from `GOAL_UNMET=NAME` or a bare name.
+fn strip_unmet_prefix(name: &str) -> &str {
     let (start, rest) = name.split_at_checked(muted::UNMET.len()).unwrap_or_default();
     let rest = if start.eq_ignore_ascii_case(muted::UNMET) { rest } else { name };
     rest.trim_start_matches(|c: char| !c.is_alphanumeric())
 }
 
-/// What a person writes to mute the warning that a goal is unmet.
-pub(super) fn command(goal: &str) -> String {
-    format!("`trued health mute {} --for 2h --reason TEXT`", muted::of_goal(goal))
+/// Formats the command that mutes a goal's unmet warning.
+pub(super) fn mute_command(goal: &str) -> String {
+    format!("`trued health mute {} --for 2h --reason TEXT`", muted::goal_mute_name(goal))
 }
 
-/// What a person writes to end that.
-fn ending(goal: &str) -> String {
-    format!("`trued health unmute {}`", muted::of_goal(goal))
+/// Formats the command that unmutes a goal's unmet warning.
+fn unmute_command(goal: &str) -> String {
+    format!("`trued health unmute {}`", muted::goal_mute_name(goal))
 }

@@ -1,28 +1,29 @@
-//! Names for subjects: people know repositories and fileservers by name, and goals return their numbers.
+//! Resolves the subject IDs that goals return to repository and fileserver names.
 
-use super::problem::Problem;
-use super::state::Api;
+use super::error::ApiError;
+use super::state::ApiState;
 use crate::database::{fileservers, repositories};
 use crate::model::finding::Subject;
 use crate::model::id::RepositoryId;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Repositories whose names one statement reads.
-const IDS: usize = 5_000;
+/// Number of repositories looked up per query.
+const LOOKUP_BATCH_SIZE: usize = 5_000;
 
-/// The names of subjects, by their texts (`repository:7`); of those that have none, or are gone, nothing.
+/// Returns display names keyed by subject string (`repository:7`). Omits subjects that have no name
+/// or no longer exist.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn of<'a>(
-    api: &Api,
+/// Fails on a database error.
+pub async fn resolve<'a>(
+    api: &ApiState,
     subjects: impl Iterator<Item = &'a Subject> + Clone,
-) -> Result<BTreeMap<String, String>, Problem> {
+) -> Result<BTreeMap<String, String>, ApiError> {
     let ids: BTreeSet<RepositoryId> = subjects.clone().filter_map(Subject::repository).collect();
     let ids: Vec<RepositoryId> = ids.into_iter().collect();
     let mut repositories = BTreeMap::new();
-    for some in ids.chunks(IDS) {
-        let rows = repositories::by_ids(&api.db, some).await?;
+    for batch in ids.chunks(LOOKUP_BATCH_SIZE) {
+        let rows = repositories::by_ids(&api.db, batch).await?;
         repositories.extend(rows.into_iter().map(|row| (row.id, row.name)));
     }
     let servers = if subjects.clone().any(|subject| subject.fileserver().is_some()) {

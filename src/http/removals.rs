@@ -1,13 +1,13 @@
 //! Endpoints that remove, undelete and rename repositories.
 
-use super::fileservers::noting;
+use super::fileservers::with_audit;
 use super::imports::check_repository_name;
-use super::problem::{Answer, Problem};
-use super::repositories::{by_id, find};
-use super::shapes::{Changed, QuarantinedShown, RemoveRepository, RenameRepository, UndeleteRepository};
-use super::state::Api;
+use super::error::{ApiResult, ApiError};
+use super::repositories::{fileservers_by_id, find};
+use super::types::{ChangeResponse, QuarantinedReplicaDetails, RemoveRepositoryRequest, RenameRepositoryRequest, UndeleteRepositoryRequest};
+use super::state::ApiState;
 use crate::database::{quarantine, repositories};
-use crate::model::amount::counted;
+use crate::model::humanize::format_count;
 use crate::model::fleet::Repository;
 use crate::model::id::RepositoryId;
 use crate::model::operator::Operator;
@@ -17,146 +17,146 @@ use axum::extract::{Path, State};
 /// `POST /api/v1/repositories/{name}/remove`
 ///
 /// # Errors
-/// When there is no such repository, no reason is given, or the engine fails.
+/// Fails if the repository does not exist, if the reason is missing, or on a database error.
 pub async fn remove(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<RemoveRepository>,
-) -> Answer<Changed> {
-    if ask.reason.trim().is_empty() {
-        return Err(Problem::bad_request("a repository is not removed without a reason"));
+    Json(request): Json<RemoveRepositoryRequest>,
+) -> ApiResult<ChangeResponse> {
+    if request.reason.trim().is_empty() {
+        return Err(ApiError::bad_request("a reason is required to remove a repository"));
     }
-    let one = find(&api, &name).await?;
-    if one.removed_at.is_some() {
-        return Err(Problem::refused(format!("repository {} is removed already", one.id)));
+    let repository = find(&api, &name).await?;
+    if repository.removed_at.is_some() {
+        return Err(ApiError::refused(format!("repository {} is already removed", repository.id)));
     }
-    let copies = repositories::replicas_of(&api.db, &[one.id]).await?.len();
-    if ask.dry_run {
+    let replica_count = repositories::replicas_of(&api.db, &[repository.id]).await?.len();
+    if request.dry_run {
         let message = format!(
-            "repository {} ({}) would be removed: its {} would serve nothing, and be unlinked after \
-             the retention",
-            one.name,
-            one.id,
-            counted(copies, "copy")
+            "repository {} ({}) would be removed: its {} would stop serving and be deleted after the retention period",
+            repository.name,
+            repository.id,
+            format_count(replica_count, "copy")
         );
-        return Ok(Json(Changed { message, changed: false }));
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    let detail = serde_json::json!({ "id": one.id, "copies": copies });
-    let db = noting(&api, &who, "repo.remove", &one.name, Some(&ask.reason), detail);
-    repositories::remove(&db, one.id).await?;
-    (api.hooks.deliver_markers)(one.id).await;
+    let detail = serde_json::json!({ "id": repository.id, "copies": replica_count });
+    let db = with_audit(&api, &operator, "repo.remove", &repository.name, Some(&request.reason), detail);
+    repositories::remove(&db, repository.id).await?;
+    (api.hooks.deliver_markers)(repository.id).await;
     let message = format!(
-        "repository {} ({}) is removed, its name is free; `trued repo undelete {}` brings it back until its {} {} \
-         unlinked",
-        one.name,
-        one.id,
-        one.id,
-        counted(copies, "copy"),
-        if copies == 1 { "is" } else { "are" }
+        "repository {} ({}) is removed and its name is free; `trued repo undelete {}` restores it until its {} {} deleted",
+        repository.name,
+        repository.id,
+        repository.id,
+        format_count(replica_count, "copy"),
+        if replica_count == 1 { "is" } else { "are" }
     );
-    Ok(Json(Changed { message, changed: true }))
+    Ok(Json(ChangeResponse { message, changed: true }))
 }
 
 /// `POST /api/v1/repositories/{name}/undelete`
 ///
 /// # Errors
-/// When no such repository was removed, or several were; its name is taken; no copy is left; the engine fails.
+/// Fails if no removed repository or more than one matches, the name is taken, no replica is left,
+/// or on a database error.
 pub async fn undelete(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<UndeleteRepository>,
-) -> Answer<Changed> {
-    let one = removed(&api, &name).await?;
-    let new = ask.name.as_deref().unwrap_or(&one.name);
+    Json(request): Json<UndeleteRepositoryRequest>,
+) -> ApiResult<ChangeResponse> {
+    let repository = find_removed(&api, &name).await?;
+    let new = request.name.as_deref().unwrap_or(&repository.name);
     check_repository_name(new)?;
-    if ask.dry_run {
-        let message = format!("repository {} would come back as {new}", one.id);
-        return Ok(Json(Changed { message, changed: false }));
+    if request.dry_run {
+        let message = format!("repository {} would be restored as {new}", repository.id);
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
     let taken = repositories::by_name(&api.db, new).await?.is_some();
-    let detail = serde_json::json!({ "id": one.id, "was": one.name });
-    let db = noting(&api, &who, "repo.undelete", new, ask.reason.as_deref(), detail);
-    repositories::undelete(&db, one.id, new).await.map_err(|error| {
-        let problem = Problem::from(error);
-        if taken { problem.hint("--name gives it another one") } else { problem }
+    let detail = serde_json::json!({ "id": repository.id, "was": repository.name });
+    let db = with_audit(&api, &operator, "repo.undelete", new, request.reason.as_deref(), detail);
+    repositories::undelete(&db, repository.id, new).await.map_err(|error| {
+        let problem = ApiError::from(error);
+        if taken { problem.hint("use --name to restore it under another name") } else { problem }
     })?;
-    (api.hooks.deliver_markers)(one.id).await;
-    let message = format!("repository {} is back as {new}; its copies are compared with their disks", one.id);
-    Ok(Json(Changed { message, changed: true }))
+    (api.hooks.deliver_markers)(repository.id).await;
+    let message = format!("repository {} is restored as {new}; its replicas will be verified", repository.id);
+    Ok(Json(ChangeResponse { message, changed: true }))
 }
 
-/// A removed repository by number, or by a name that only one of them had.
-async fn removed(api: &Api, name: &str) -> Result<Repository, Problem> {
+/// Finds a removed repository by ID or by an unambiguous former name.
+async fn find_removed(api: &ApiState, name: &str) -> Result<Repository, ApiError> {
     let mut found = repositories::removed_by_name(&api.db, name).await?;
     if found.len() > 1 {
-        let ids: Vec<_> = found.iter().map(|one| one.id.to_string()).collect();
-        let message = format!("{} repositories of the name {name:?} were removed", found.len());
-        return Err(Problem::refused(message).hint(format!("give the number of one: {}", ids.join(", "))));
+        let ids: Vec<_> = found.iter().map(|repository| repository.id.to_string()).collect();
+        let message = format!("{} removed repositories were named {name:?}", found.len());
+        return Err(ApiError::refused(message).hint(format!("specify one by ID: {}", ids.join(", "))));
     }
-    if let Some(one) = found.pop() {
-        return Ok(one);
+    if let Some(repository) = found.pop() {
+        return Ok(repository);
     }
     if let Some(id) = name.parse().ok().map(RepositoryId)
-        && let Some(one) = removed_by_id(api, id).await?
+        && let Some(repository) = removed_by_id(api, id).await?
     {
-        return Ok(one);
+        return Ok(repository);
     }
-    Err(Problem::not_found(format!("no repository {name:?} was removed, or it is gone for good"))
-        .hint("`trued repo list --removed` names those that can be brought back"))
+    Err(ApiError::not_found(format!("no removed repository {name:?} found; it may have been purged"))
+        .hint("`trued repo list --removed` lists the repositories that can be restored"))
 }
 
-/// A removed repository under the name that it had.
+/// Returns a removed repository with its former name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn removed_by_id(api: &Api, id: RepositoryId) -> Result<Option<Repository>, Problem> {
+/// Fails on a database error.
+pub async fn removed_by_id(api: &ApiState, id: RepositoryId) -> Result<Option<Repository>, ApiError> {
     let page = repositories::removed_page(&api.db, RepositoryId(id.0 - 1), 1).await?;
-    Ok(page.into_iter().find(|one| one.id == id))
+    Ok(page.into_iter().find(|repository| repository.id == id))
 }
 
 /// `PUT /api/v1/repositories/{name}/name`
 ///
 /// # Errors
-/// When there is no such repository, the new name is none or taken, or the engine fails.
+/// Fails if the repository does not exist, if the new name is invalid or taken, or on a database
+/// error.
 pub async fn rename(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<RenameRepository>,
-) -> Answer<Changed> {
-    check_repository_name(&ask.name)?;
-    let one = find(&api, &name).await?;
-    if one.name == ask.name {
-        let message = format!("repository {} has that name already", one.id);
-        return Ok(Json(Changed { message, changed: false }));
+    Json(request): Json<RenameRepositoryRequest>,
+) -> ApiResult<ChangeResponse> {
+    check_repository_name(&request.name)?;
+    let repository = find(&api, &name).await?;
+    if repository.name == request.name {
+        let message = format!("repository {} already has that name", repository.id);
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    if ask.dry_run {
-        let message = format!("{} would be named {}", one.name, ask.name);
-        return Ok(Json(Changed { message, changed: false }));
+    if request.dry_run {
+        let message = format!("{} would be renamed to {}", repository.name, request.name);
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    let detail = serde_json::json!({ "id": one.id, "was": one.name, "is": ask.name });
-    let db = noting(&api, &who, "repo.rename", &ask.name, ask.reason.as_deref(), detail);
-    repositories::rename(&db, one.id, &ask.name).await?;
-    Ok(Json(Changed { message: format!("{} is named {} now", one.name, ask.name), changed: true }))
+    let detail = serde_json::json!({ "id": repository.id, "was": repository.name, "is": request.name });
+    let db = with_audit(&api, &operator, "repo.rename", &request.name, request.reason.as_deref(), detail);
+    repositories::rename(&db, repository.id, &request.name).await?;
+    Ok(Json(ChangeResponse { message: format!("{} renamed to {}", repository.name, request.name), changed: true }))
 }
 
-/// The copies of a repository that were set aside, the last first.
+/// Returns the quarantined replicas of a repository, newest first.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn quarantined(api: &Api, id: RepositoryId) -> Result<Vec<QuarantinedShown>, Problem> {
-    let fleet = by_id(api).await?;
-    let rows = quarantine::of_repositories(&api.db, &[id]).await?;
-    let shown = rows.into_iter().map(|row| QuarantinedShown {
+/// Fails on a database error.
+pub async fn quarantined(api: &ApiState, id: RepositoryId) -> Result<Vec<QuarantinedReplicaDetails>, ApiError> {
+    let fleet = fileservers_by_id(api).await?;
+    let rows = quarantine::for_repositories(&api.db, &[id]).await?;
+    let replicas = rows.into_iter().map(|row| QuarantinedReplicaDetails {
         fileserver: fleet
             .get(&row.fileserver_id)
-            .map_or_else(|| row.fileserver_id.to_string(), |one| one.name.clone()),
+            .map_or_else(|| row.fileserver_id.to_string(), |server| server.name.clone()),
         path: row.path,
         since: row.since,
         reason: row.reason,
         bytes: row.bytes,
     });
-    Ok(shown.collect())
+    Ok(replicas.collect())
 }

@@ -1,16 +1,16 @@
-//! Repositories: lists, one with its copies, wanted copies.
+//! Endpoints that list, show and scrub repositories and set their replication factor.
 
-use super::fileservers::noting;
-use super::problem::{Answer, Problem, did_you_mean};
+use super::fileservers::with_audit;
+use super::error::{ApiResult, ApiError, did_you_mean};
 use super::removals::{quarantined, removed_by_id};
-use super::shapes::{
-    Changed, ReplicaShown, RepositoryList, RepositoryRow, RepositoryShown, ScrubRequest, SetWanted,
+use super::types::{
+    ChangeResponse, ReplicaDetails, RepositoryList, RepositorySummary, RepositoryDetails, ScrubRequest, SetReplicationFactorRequest,
 };
-use super::state::Api;
-use super::steering;
-use crate::database::pushes::{self, Standing};
+use super::state::ApiState;
+use super::overrides;
+use crate::database::pushes::{self, PushBlockers};
 use crate::database::{fileservers, repositories, scrubs};
-use crate::model::amount::counted;
+use crate::model::humanize::format_count;
 use crate::model::fleet::{Fileserver, Health, Replica, ReplicaState, Repository, quorum};
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::operator::Operator;
@@ -21,65 +21,66 @@ use serde::Deserialize;
 use std::collections::BTreeMap;
 use utoipa::ToSchema;
 
-/// Repositories in one answer where nobody says how many.
-const USUAL: i64 = 100;
+/// Default page size.
+const DEFAULT_PAGE_SIZE: i64 = 100;
 
-/// Most repositories in one answer.
-const MOST: i64 = 1_000;
+/// Maximum page size.
+const MAX_PAGE_SIZE: i64 = 1_000;
 
-/// Most copies of one repository that may be wanted.
-pub const MOST_WANTED: u32 = 16;
+/// Maximum replication factor.
+pub const MAX_REPLICATION_FACTOR: u32 = 16;
 
-/// What does not stand for itself in an address.
-const IN_ADDRESSES: &AsciiSet =
+/// Characters that are percent-encoded in clone URLs.
+const URL_ESCAPE_SET: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.').remove(b'~').remove(b'+');
 
-/// What is asked for.
+/// Filter and pagination parameters of the repository list.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Asked {
+pub struct RepositoryQuery {
     #[serde(default)]
     after: String,
     limit: Option<i64>,
     #[serde(default)]
-    behind: bool,
+    under_replicated: bool,
     #[serde(default)]
     removed: bool,
 }
 
-/// `GET /api/v1/repositories?after=&limit=&behind=&removed=`; those that were removed are paged by number.
+/// `GET /api/v1/repositories?after=&limit=&behind=&removed=`: removed repositories are paginated by
+/// ID, others by name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn list(State(api): State<Api>, Query(asked): Query<Asked>) -> Answer<RepositoryList> {
-    let limit = asked.limit.unwrap_or(USUAL).clamp(1, MOST);
-    let page = if asked.removed {
-        let after = asked.after.parse().unwrap_or(0);
+/// Fails on a database error.
+pub async fn list(State(api): State<ApiState>, Query(query): Query<RepositoryQuery>) -> ApiResult<RepositoryList> {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let page = if query.removed {
+        let after = query.after.parse().unwrap_or(0);
         repositories::removed_page(&api.db, RepositoryId(after), limit).await?
     } else {
-        repositories::page(&api.db, &asked.after, limit, asked.behind).await?
+        repositories::page(&api.db, &query.after, limit, query.under_replicated).await?
     };
     let full = i64::try_from(page.len()).is_ok_and(|count| count >= limit);
-    let key = |last: &Repository| if asked.removed { last.id.to_string() } else { last.name.clone() };
+    let key = |last: &Repository| if query.removed { last.id.to_string() } else { last.name.clone() };
     let next = page.last().filter(|_| full).map(key);
-    let ids: Vec<_> = page.iter().map(|one| one.id).collect();
+    let ids: Vec<_> = page.iter().map(|repository| repository.id).collect();
     let replicas = repositories::replicas_of(&api.db, &ids).await?;
-    let fleet = by_id(&api).await?;
-    let repositories = page.into_iter().map(|one| {
-        let id = one.id;
+    let fleet = fileservers_by_id(&api).await?;
+    let repositories = page.into_iter().map(|repository| {
+        let id = repository.id;
         let own = replicas.iter().filter(|replica| replica.repository_id == id);
-        row(one, own, &fleet)
+        row(repository, own, &fleet)
     });
     Ok(Json(RepositoryList { repositories: repositories.collect(), next }))
 }
 
-/// Why no copy on a fileserver is a good one now, whatever was last known of it; none: nothing is in the way.
-fn left_out(server: &Fileserver) -> Option<&'static str> {
+/// Returns why no replica on this fileserver counts as healthy, regardless of its last known state.
+fn exclusion_reason(server: &Fileserver) -> Option<&'static str> {
     if server.health == Health::Offline {
         Some("offline")
     } else if server.empty_since.is_some() {
         Some("other root")
-    } else if server.counts {
+    } else if server.counts_for_replication {
         None
     } else {
         Some("not counted")
@@ -87,103 +88,103 @@ fn left_out(server: &Fileserver) -> Option<&'static str> {
 }
 
 fn row<'a>(
-    one: Repository,
+    repository: Repository,
     replicas: impl Iterator<Item = &'a Replica>,
     fleet: &BTreeMap<FileserverId, Fileserver>,
-) -> RepositoryRow {
-    let (mut countable, mut good) = (0, 0);
+) -> RepositorySummary {
+    let (mut countable, mut healthy) = (0, 0);
     for replica in replicas.filter(|replica| replica.state == ReplicaState::Live) {
         let Some(server) = fleet.get(&replica.fileserver_id) else { continue };
-        countable += u32::from(server.counts);
-        good += u32::from(replica.in_sync && left_out(server).is_none());
+        countable += u32::from(server.counts_for_replication);
+        healthy += u32::from(replica.in_sync && exclusion_reason(server).is_none());
     }
-    RepositoryRow {
-        id: one.id,
-        name: one.name,
-        object_format: one.object_format,
-        wanted: one.wanted,
+    RepositorySummary {
+        id: repository.id,
+        name: repository.name,
+        object_format: repository.object_format,
+        replication_factor: repository.replication_factor,
         countable,
-        good,
-        seats: one.seats,
-        version: one.version,
-        bytes: one.bytes,
-        behind: good < one.wanted && one.removed_at.is_none(),
-        removed_at: one.removed_at,
+        healthy,
+        voter_count: repository.voter_count,
+        version: repository.version,
+        bytes: repository.bytes,
+        under_replicated: healthy < repository.replication_factor && repository.removed_at.is_none(),
+        removed_at: repository.removed_at,
     }
 }
 
 /// `GET /api/v1/repositories/{name}`
 ///
 /// # Errors
-/// When there is no such repository, or the engine fails.
-pub async fn show(State(api): State<Api>, Path(name): Path<String>) -> Answer<RepositoryShown> {
-    let one = find(&api, &name).await?;
-    Ok(Json(shown(&api, one).await?))
+/// Fails if the repository does not exist, or on a database error.
+pub async fn show(State(api): State<ApiState>, Path(name): Path<String>) -> ApiResult<RepositoryDetails> {
+    let repository = find(&api, &name).await?;
+    Ok(Json(details(&api, repository).await?))
 }
 
-/// A repository with its copies.
+/// Returns a repository with its replicas.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn shown(api: &Api, mut one: Repository) -> Result<RepositoryShown, Problem> {
-    if one.removed_at.is_some()
-        && let Some(removed) = removed_by_id(api, one.id).await?
+/// Fails on a database error.
+pub async fn details(api: &ApiState, mut repository: Repository) -> Result<RepositoryDetails, ApiError> {
+    if repository.removed_at.is_some()
+        && let Some(removed) = removed_by_id(api, repository.id).await?
     {
-        one = removed;
+        repository = removed;
     }
-    let fleet = by_id(api).await?;
-    let scrub_times = scrubs::times(&api.db, one.id).await?;
-    let mut replicas: Vec<_> = repositories::replicas_of(&api.db, &[one.id])
+    let fleet = fileservers_by_id(api).await?;
+    let scrub_times = scrubs::times(&api.db, repository.id).await?;
+    let mut replicas: Vec<_> = repositories::replicas_of(&api.db, &[repository.id])
         .await?
         .into_iter()
         .filter_map(|replica| {
             let server = fleet.get(&replica.fileserver_id)?;
             let scrubbed_at = scrub_times.get(&server.id).copied();
-            Some(ReplicaShown {
+            Some(ReplicaDetails {
                 fileserver: server.name.clone(),
                 rack: server.rack.clone(),
-                left_out: left_out(server).map(str::to_owned),
-                path: (api.hooks.path_of)(server, one.id),
+                excluded_reason: exclusion_reason(server).map(str::to_owned),
+                path: (api.hooks.replica_path)(server, repository.id),
                 state: replica.state,
                 in_sync: replica.in_sync,
-                checksum: replica.checksum.map(|checksum| checksum.shown()),
+                checksum: replica.checksum.map(|checksum| checksum.display_hash()),
                 verified_at: replica.verified_at,
                 scrubbed_at: scrubbed_at.filter(|at| *at != scrubs::REQUESTED),
                 scrub_pending: scrubbed_at == Some(scrubs::REQUESTED),
-                corruption: replica.damage,
+                corruption: replica.corruption,
             })
         })
         .collect();
     replicas.sort_by(|a, b| a.fileserver.cmp(&b.fileserver));
-    Ok(RepositoryShown {
-        id: one.id,
-        clone_url: clone_url(&api.clone_base, &one),
-        name: one.name,
-        wanted: one.wanted,
-        seats: one.seats,
-        version: one.version,
-        checksum: one.checksum.map(|checksum| checksum.shown()),
-        removed_at: one.removed_at,
-        pushes_wait: pushes_wait(&pushes::standing(&api.db, one.id).await?),
+    Ok(RepositoryDetails {
+        id: repository.id,
+        clone_url: clone_url(&api.clone_base, &repository),
+        name: repository.name,
+        replication_factor: repository.replication_factor,
+        voter_count: repository.voter_count,
+        version: repository.version,
+        checksum: repository.checksum.map(|checksum| checksum.display_hash()),
+        removed_at: repository.removed_at,
+        push_wait_reason: push_block_reason(&pushes::blockers(&api.db, repository.id).await?),
         replicas,
-        quarantined: quarantined(api, one.id).await?,
+        quarantined: quarantined(api, repository.id).await?,
     })
 }
 
-/// What holds pushes up longer than another push does.
-fn pushes_wait(standing: &Standing) -> Option<String> {
-    if let Some(lock) = &standing.lock {
-        let why = if lock.reason.is_empty() { "it is being repaired" } else { &lock.reason };
+/// Describes what blocks pushes, other than an ordinary push in progress.
+fn push_block_reason(write_state: &PushBlockers) -> Option<String> {
+    if let Some(lock) = &write_state.lock {
+        let why = if lock.reason.is_empty() { "repair in progress" } else { &lock.reason };
         return Some(format!(
-            "the write lock is held, for {} s if nobody renews it: {why}",
-            lock.left_ms / 1000 + 1
+            "the write lock is held for {} s more unless renewed: {why}",
+            lock.remaining_ms / 1000 + 1
         ));
     }
-    let ahead = standing.ahead.as_ref()?;
+    let ahead = write_state.open_push.as_ref()?;
     match &ahead.undecided {
-        Some(why) => Some(format!("push {} waits for a person: {why}", ahead.id)),
+        Some(why) => Some(format!("push {} needs manual intervention: {why}", ahead.id)),
         None if ahead.left_ms < 0 => Some(format!(
-            "the router of push {} is gone for {} s; it will be settled",
+            "the router lease of push {} expired {} s ago; the push will be recovered",
             ahead.id,
             -ahead.left_ms / 1000
         )),
@@ -191,138 +192,142 @@ fn pushes_wait(standing: &Standing) -> Option<String> {
     }
 }
 
-/// Where clients find it: below the routers' address, by its name as addresses have it.
-fn clone_url(base: &str, one: &Repository) -> Option<String> {
-    if base.is_empty() || one.removed_at.is_some() {
+/// Builds the clone URL from the routers' base URL and the percent-encoded name.
+fn clone_url(base: &str, repository: &Repository) -> Option<String> {
+    if base.is_empty() || repository.removed_at.is_some() {
         return None;
     }
-    let name = utf8_percent_encode(one.name.trim_end_matches(".git"), IN_ADDRESSES);
+    let name = utf8_percent_encode(repository.name.trim_end_matches(".git"), URL_ESCAPE_SET);
     Some(format!("{base}/{name}.git"))
 }
 
 /// `PUT /api/v1/repositories/{name}/wanted`
 ///
 /// # Errors
-/// When the number is out of bounds, a push is open, or the engine fails.
-pub async fn set_wanted(
-    State(api): State<Api>,
-    who: Operator,
+/// Fails if the replication factor is out of range, if a push is in progress, or on a database
+/// error.
+pub async fn set_replication_factor(
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<SetWanted>,
-) -> Answer<Changed> {
-    check_wanted(ask.wanted)?;
-    let one = find(&api, &name).await?;
-    if one.wanted == ask.wanted {
-        let message = format!("{} of {} {} wanted already", copies(one.wanted), one.name, are(one.wanted));
-        return Ok(Json(Changed { message, changed: false }));
+    Json(request): Json<SetReplicationFactorRequest>,
+) -> ApiResult<ChangeResponse> {
+    check_replication_factor(request.replication_factor)?;
+    let repository = find(&api, &name).await?;
+    if repository.replication_factor == request.replication_factor {
+        let message = format!("{} of {} {} already configured", format_replica_count(repository.replication_factor), repository.name, are(repository.replication_factor));
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    if ask.dry_run {
+    if request.dry_run {
         let message =
-            format!("{}: {} would be wanted instead of {}", one.name, copies(ask.wanted), one.wanted);
-        return Ok(Json(Changed { message, changed: false }));
+            format!("{}: {} would be configured instead of {}", repository.name, format_replica_count(request.replication_factor), repository.replication_factor);
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
-    let detail = serde_json::json!({ "was": one.wanted, "is": ask.wanted });
-    let db = noting(&api, &who, "repo.set-replicas", &one.name, ask.reason.as_deref(), detail);
-    let after = repositories::set_wanted(&db, one.id, ask.wanted).await?;
-    let bears = after.seats.saturating_sub(quorum(after.seats));
+    let detail = serde_json::json!({ "was": repository.replication_factor, "is": request.replication_factor });
+    let db = with_audit(&api, &operator, "repo.set-replicas", &repository.name, request.reason.as_deref(), detail);
+    let after = repositories::set_replication_factor(&db, repository.id, request.replication_factor).await?;
+    let tolerated_failures = after.voter_count.saturating_sub(quorum(after.voter_count));
     let message = format!(
-        "{}: {} {} wanted instead of {}; {}, so pushes go through while {} of them {} away",
-        one.name,
-        copies(after.wanted),
-        are(after.wanted),
-        one.wanted,
-        counted(after.seats, "seat"),
-        if bears == 0 { "none".to_owned() } else { bears.to_string() },
-        if bears == 1 || bears == 0 { "is" } else { "are" },
+        "{}: {} {} configured instead of {}; with {}, pushes succeed while {} of them {} down",
+        repository.name,
+        format_replica_count(after.replication_factor),
+        are(after.replication_factor),
+        repository.replication_factor,
+        format_count(after.voter_count, "seat"),
+        if tolerated_failures == 0 { "none".to_owned() } else { tolerated_failures.to_string() },
+        if tolerated_failures == 1 || tolerated_failures == 0 { "is" } else { "are" },
     );
-    Ok(Json(Changed { message, changed: true }))
+    Ok(Json(ChangeResponse { message, changed: true }))
 }
 
-/// `POST /api/v1/repositories/{name}/scrub`: schedules a scrub of every replica and returns without waiting.
+/// `POST /api/v1/repositories/{name}/scrub`: schedules a scrub of every replica and returns without
+/// waiting.
 ///
 /// # Errors
-/// When the repository does not exist or was removed, the scrub goal is not installed, or the database fails.
+/// When the repository does not exist or was removed, the scrub goal is not installed, or the
+/// database fails.
 pub async fn scrub(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
     Json(request): Json<ScrubRequest>,
-) -> Answer<Changed> {
+) -> ApiResult<ChangeResponse> {
     let Repository { id, name, removed_at, .. } = find(&api, &name).await?;
     if removed_at.is_some() {
-        return Err(Problem::refused(format!("cannot scrub repository {id}: it was removed")));
+        return Err(ApiError::refused(format!("cannot scrub repository {id}: it was removed")));
     }
-    steering::known(&api, scrubs::GOAL).await?;
+    overrides::find_goal_status(&api, scrubs::GOAL).await?;
     if request.dry_run {
         let message = format!("all replicas of {name} would be scrubbed");
-        return Ok(Json(Changed { message, changed: false }));
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
     let db =
-        noting(&api, &who, "repo.scrub", &name, request.reason.as_deref(), serde_json::json!({ "id": id }));
-    let replicas = counted(scrubs::request(&db, id).await?, "replica");
+        with_audit(&api, &operator, "repo.scrub", &name, request.reason.as_deref(), serde_json::json!({ "id": id }));
+    let replicas = format_count(scrubs::request(&db, id).await?, "replica");
     (api.hooks.evaluate)(&[scrubs::GOAL.to_owned()]);
     let message = format!("scrub requested for {replicas} of {name}; `trued why {name}` shows the results");
-    Ok(Json(Changed { message, changed: true }))
+    Ok(Json(ChangeResponse { message, changed: true }))
 }
 
-fn copies(many: u32) -> String {
-    counted(many, "copy")
+fn format_replica_count(count: u32) -> String {
+    format_count(count, "copy")
 }
 
-const fn are(many: u32) -> &'static str {
-    if many == 1 { "is" } else { "are" }
+const fn are(count: u32) -> &'static str {
+    if count == 1 { "is" } else { "are" }
 }
 
-/// Copies wanted must be a number that makes sense.
+/// Validates a replication factor.
 ///
 /// # Errors
-/// When it is none.
-pub fn check_wanted(wanted: u32) -> Result<(), Problem> {
-    if (1..=MOST_WANTED).contains(&wanted) {
+/// Fails if it is out of range.
+pub fn check_replication_factor(replication_factor: u32) -> Result<(), ApiError> {
+    if (1..=MAX_REPLICATION_FACTOR).contains(&replication_factor) {
         return Ok(());
     }
-    Err(Problem::bad_request(format!("{} cannot be wanted: 1 to {MOST_WANTED} can", copies(wanted))))
+    Err(ApiError::bad_request(format!("cannot configure {}: the replication factor must be 1 to {MAX_REPLICATION_FACTOR}", format_replica_count(replication_factor))))
 }
 
-/// A repository by name or number.
+/// Finds a repository by name or ID.
 ///
 /// # Errors
-/// When there is none, with a near name, or the engine fails.
-pub async fn find(api: &Api, name: &str) -> Result<Repository, Problem> {
-    if let Some(one) = look_up(api, name).await? {
-        return Ok(one);
+/// Fails if there is no match (suggesting a similar name), or on a database error.
+pub async fn find(api: &ApiState, name: &str) -> Result<Repository, ApiError> {
+    if let Some(repository) = look_up(api, name).await? {
+        return Ok(repository);
     }
-    let problem = Problem::not_found(format!("there is no repository {name:?}"));
+    let problem = ApiError::not_found(format!("repository {name:?} not found"));
     if (api.hooks.goals)().iter().any(|goal| goal.name == name) {
         let hint =
-            "it is a goal: `trued goal show NAME` says how it stands, `trued goal run NAME` what it returns";
+            "NAME is a goal: `trued goal show NAME` shows its state, `trued goal run NAME` lists its violations";
         return Err(problem.hint(hint.replace("NAME", name)));
     }
-    // Names are sorted: what is typed half stands next to what is meant, without reading them all.
+    // Names are sorted, so one page from the same first character finds likely matches without a
+    // full scan.
     let start: String = name.chars().take(1).collect();
-    let near = repositories::page(&api.db, &start, USUAL, false).await?;
-    Err(match did_you_mean(name, near.iter().map(|one| one.name.as_str())) {
+    let candidates = repositories::page(&api.db, &start, DEFAULT_PAGE_SIZE, false).await?;
+    Err(match did_you_mean(name, candidates.iter().map(|repository| repository.name.as_str())) {
         Some(hint) => problem.hint(hint),
-        None => problem.hint("`trued repo list` names them"),
+        None => problem.hint("list repositories with `trued repo list`"),
     })
 }
 
-/// A repository by name or number, if there is one.
+/// Looks up a repository by name or ID.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn look_up(api: &Api, name: &str) -> Result<Option<Repository>, Problem> {
-    if let Some(one) = repositories::by_name(&api.db, name).await? {
-        return Ok(Some(one));
+/// Fails on a database error.
+pub async fn look_up(api: &ApiState, name: &str) -> Result<Option<Repository>, ApiError> {
+    if let Some(repository) = repositories::by_name(&api.db, name).await? {
+        return Ok(Some(repository));
     }
     let Ok(number) = name.parse() else { return Ok(None) };
     Ok(repositories::by_id(&api.db, RepositoryId(number)).await?)
 }
 
-/// All fileservers by number.
+/// Returns all fileservers keyed by ID.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn by_id(api: &Api) -> Result<BTreeMap<FileserverId, Fileserver>, Problem> {
-    Ok(fileservers::all(&api.db).await?.into_iter().map(|one| (one.id, one)).collect())
+/// Fails on a database error.
+pub async fn fileservers_by_id(api: &ApiState) -> Result<BTreeMap<FileserverId, Fileserver>, ApiError> {
+    Ok(fileservers::all(&api.db).await?.into_iter().map(|fileserver| (fileserver.id, fileserver)).collect())
 }

@@ -1,9 +1,9 @@
-//! Routes, each with the role that it needs and a sentence of what it does: none is there without.
+//! Route table. Every route must declare its required role and a summary.
 
-use super::access;
-use super::described::{Describe, Described};
-use super::problem::Problem;
-use super::state::Api;
+use super::auth;
+use super::handler_schema::{DescribeHandler, HandlerSchema};
+use super::error::ApiError;
+use super::state::ApiState;
 use crate::model::operator::OperatorRole;
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Query, Request};
@@ -12,34 +12,34 @@ use axum::middleware::{Next, from_fn, from_fn_with_state};
 use axum::response::Response;
 use axum::routing::{MethodFilter, MethodRouter, on};
 
-/// One route, as people are told of it.
+/// Metadata of one route, used for documentation.
 #[derive(Debug, Clone, Copy)]
-pub struct Route {
-    /// `GET`, `POST`, `PUT`.
+pub struct ApiRoute {
+    /// HTTP method: `GET`, `POST` or `PUT`.
     pub method: &'static str,
-    /// Its path, with the names of its parts in braces.
+    /// Path, with parameters in braces.
     pub path: &'static str,
-    /// What it needs.
-    pub needs: OperatorRole,
-    /// What it does.
-    pub does: &'static str,
-    /// What it takes and answers.
-    pub describe: fn() -> Described,
-    /// The whole name of its handler.
+    /// Minimum role required.
+    pub required_role: OperatorRole,
+    /// One-line summary.
+    pub summary: &'static str,
+    /// Returns the request and response schemas.
+    pub describe: fn() -> HandlerSchema,
+    /// Fully qualified name of the handler.
     handler: &'static str,
 }
 
-impl Route {
-    fn of<H: Describe<D>, D>(
+impl ApiRoute {
+    fn new<H: DescribeHandler<D>, D>(
         method: &'static str,
         path: &'static str,
-        needs: OperatorRole,
-        does: &'static str,
+        required_role: OperatorRole,
+        summary: &'static str,
     ) -> Self {
-        Self { method, path, needs, does, describe: H::describe, handler: std::any::type_name::<H>() }
+        Self { method, path, required_role, summary, describe: H::describe, handler: std::any::type_name::<H>() }
     }
 
-    /// Its handler's name with that of its module: `backlog_list`.
+    /// Returns the operation ID, built from the handler's module and function name: `backlog_list`.
     #[must_use]
     pub fn name(&self) -> String {
         let mut parts = self.handler.rsplit("::");
@@ -48,83 +48,83 @@ impl Route {
     }
 }
 
-/// Routes that belong together.
+/// A router together with the metadata of its routes.
 #[derive(Debug, Default)]
-pub struct Routes {
-    router: Router<Api>,
-    all: Vec<Route>,
+pub struct RouteTable {
+    router: Router<ApiState>,
+    all: Vec<ApiRoute>,
 }
 
-impl Routes {
-    /// Something to read.
+impl RouteTable {
+    /// Adds a `GET` route.
     #[must_use]
-    pub fn get<H, T, D>(self, path: &'static str, needs: OperatorRole, does: &'static str, handler: H) -> Self
+    pub fn get<H, T, D>(self, path: &'static str, required_role: OperatorRole, summary: &'static str, handler: H) -> Self
     where
-        H: Handler<T, Api> + Describe<D>,
+        H: Handler<T, ApiState> + DescribeHandler<D>,
         T: 'static,
     {
-        self.add(Route::of::<H, D>("GET", path, needs, does), on(MethodFilter::GET, handler))
+        self.add(ApiRoute::new::<H, D>("GET", path, required_role, summary), on(MethodFilter::GET, handler))
     }
 
-    /// Something to do.
+    /// Adds a `POST` route.
     #[must_use]
     pub fn post<H, T, D>(
         self,
         path: &'static str,
-        needs: OperatorRole,
-        does: &'static str,
+        required_role: OperatorRole,
+        summary: &'static str,
         handler: H,
     ) -> Self
     where
-        H: Handler<T, Api> + Describe<D>,
+        H: Handler<T, ApiState> + DescribeHandler<D>,
         T: 'static,
     {
-        self.add(Route::of::<H, D>("POST", path, needs, does), on(MethodFilter::POST, handler))
+        self.add(ApiRoute::new::<H, D>("POST", path, required_role, summary), on(MethodFilter::POST, handler))
     }
 
-    /// Something to set.
+    /// Adds a `PUT` route.
     #[must_use]
-    pub fn put<H, T, D>(self, path: &'static str, needs: OperatorRole, does: &'static str, handler: H) -> Self
+    pub fn put<H, T, D>(self, path: &'static str, required_role: OperatorRole, summary: &'static str, handler: H) -> Self
     where
-        H: Handler<T, Api> + Describe<D>,
+        H: Handler<T, ApiState> + DescribeHandler<D>,
         T: 'static,
     {
-        self.add(Route::of::<H, D>("PUT", path, needs, does), on(MethodFilter::PUT, handler))
+        self.add(ApiRoute::new::<H, D>("PUT", path, required_role, summary), on(MethodFilter::PUT, handler))
     }
 
-    /// Something to do with a body that comes bit by bit, and bounds itself.
+    /// Adds a `POST` route with a streaming body. The handler enforces its own size limit.
     #[must_use]
     pub fn stream<H, T, D>(
         self,
         path: &'static str,
-        needs: OperatorRole,
-        does: &'static str,
+        required_role: OperatorRole,
+        summary: &'static str,
         handler: H,
     ) -> Self
     where
-        H: Handler<T, Api> + Describe<D>,
+        H: Handler<T, ApiState> + DescribeHandler<D>,
         T: 'static,
     {
         let handler = on(MethodFilter::POST, handler).layer(DefaultBodyLimit::disable());
-        self.add(Route::of::<H, D>("POST", path, needs, does), handler)
+        self.add(ApiRoute::new::<H, D>("POST", path, required_role, summary), handler)
     }
 
-    fn add(mut self, route: Route, handler: MethodRouter<Api>) -> Self {
+    fn add(mut self, route: ApiRoute, handler: MethodRouter<ApiState>) -> Self {
         let handler = handler.route_layer(from_fn(reject_blank_parameters));
-        let handler = handler.route_layer(from_fn_with_state(route.needs, access::may));
-        self.router = self.router.route(route.path, handler.route_layer(from_fn(access::form::typed)));
+        let handler = handler.route_layer(from_fn_with_state(route.required_role, auth::require_role));
+        self.router = self.router.route(route.path, handler.route_layer(from_fn(auth::csrf::require_api_content_type)));
         self.all.push(route);
         self
     }
 
-    /// What people are told of them.
+    /// Returns the metadata of all routes.
     #[must_use]
-    pub fn all(&self) -> &[Route] {
+    pub fn all(&self) -> &[ApiRoute] {
         &self.all
     }
 
-    /// What answers them.
-    pub fn router(self) -> Router<Api> {
+    /// Returns the router.
+    pub fn router(self) -> Router<ApiState> {
         self.router
     }
 }
@@ -134,12 +134,12 @@ async fn reject_blank_parameters(
     Query(parameters): Query<Vec<(String, String)>>,
     request: Request,
     next: Next,
-) -> Result<Response, Problem> {
+) -> Result<Response, ApiError> {
     // An empty cursor means the first page, and a reason selects nothing.
     const MAY_BE_BLANK: [&str; 2] = ["after", "reason"];
     for (name, value) in &parameters {
         if value.trim().is_empty() && !MAY_BE_BLANK.contains(&name.as_str()) {
-            let problem = Problem::bad_request(format!("query parameter {name:?} must not be blank"));
+            let problem = ApiError::bad_request(format!("query parameter {name:?} must not be blank"));
             return Err(problem.hint("give it a value or omit it"));
         }
     }

@@ -1,232 +1,237 @@
-//! Metrics read from SQL: cheap tables alone, at most once in a few seconds however often one asks.
+//! Samples metrics from the database. Reads only cheap tables, at most once every few seconds
+//! regardless of the scrape rate.
 //!
-//! Beside a controller they are read ahead while somebody scrapes, so that a scrape waits for
-//! nothing: counting a deep backlog takes longer than a scrape may.
+//! In a controller, samples are refreshed in the background while scrapes keep arriving, because
+//! counting a large backlog can exceed the scrape timeout.
 
-use super::codes::{self, Facts};
-use super::drains::course::Courses;
+use super::health_checks::{self, HealthInputs};
+use super::drains::history::DrainHistory;
 use super::forecasts;
-use super::state::Api;
-use super::steering;
+use super::state::ApiState;
+use super::overrides;
 use crate::clock;
-use crate::database::drains::Blocking;
+use crate::database::drains::DrainBlocker;
 use crate::database::report::BacklogCounts;
 use crate::database::{
-    Database, DatabaseError, Result, brakes, drains, fileservers, goals, inventory, pauses, pushes, report,
-    suspects, tidying,
+    Database, DatabaseError, Result, circuit_breakers, drains, fileservers, goals, inventory, pauses, pushes, report,
+    candidates, maintenance,
 };
 use crate::model::Millis;
 use crate::model::finding::FindingState;
 use crate::model::fleet::Health;
 use crate::model::goal::{GoalState, GoalStatus};
 use crate::model::id::FileserverId;
-use crate::queue::Carried;
+use crate::queue::DeliveryCounts;
 use crate::telemetry::metrics::Metrics;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::Mutex;
 
-/// Samples younger than this are not taken again.
-const FRESH: Millis = 2_000;
+/// Samples younger than this are reused.
+const MIN_SAMPLE_INTERVAL: Millis = 2_000;
 
-/// How often they are read ahead, how old such a sample may be, and how long after the last scrape that goes on.
-const AHEAD: Duration = Duration::from_secs(5);
-const STALE: Millis = 15_000;
-const WANTED: Millis = 300_000;
+/// Interval of the background refresh. Its samples are used for up to [`MAX_SAMPLE_AGE`], and it
+/// continues for [`REFRESH_IDLE_TIMEOUT`] after the last scrape.
+const REFRESH_INTERVAL: Duration = Duration::from_secs(5);
+const MAX_SAMPLE_AGE: Millis = 15_000;
+const REFRESH_IDLE_TIMEOUT: Millis = 300_000;
 
-/// From so many findings on a backlog is deep: whoever asks how it stands is told the count that was taken ahead.
-const DEEP: i64 = 20_000;
+/// From this many findings on, backlog requests get the count from the background refresh.
+const LARGE_BACKLOG: i64 = 20_000;
 
-/// How old the sum of a full fileserver's bytes may be: it reads all that is there.
-const SUMMED: Millis = 60_000;
+/// Cache lifetime of a large fileserver's byte total, which requires reading all its replica rows.
+const USAGE_CACHE_TTL: Millis = 60_000;
 
-/// What is in the way of a drain is looked for in all open findings. Where that takes longer than this, the answer is kept
-/// for so many times as long, and for so long at most.
-const QUICK: Duration = Duration::from_millis(50);
-const RESTS: u32 = 20;
-const LONGEST: Duration = Duration::from_mins(1);
+/// Finding drain blockers scans all open findings. If the scan takes longer than this, the result
+/// is cached for [`BLOCKER_CACHE_FACTOR`] times the scan's duration, up to
+/// [`MAX_BLOCKER_CACHE_TTL`].
+const SLOW_SCAN_THRESHOLD: Duration = Duration::from_millis(50);
+const BLOCKER_CACHE_FACTOR: u32 = 20;
+const MAX_BLOCKER_CACHE_TTL: Duration = Duration::from_mins(1);
 
-/// How long scrapes are answered though SQL, which is there, cannot be read.
-const FORGIVEN: Millis = 60_000;
+/// How long scrapes still succeed while the database is reachable but sampling fails.
+const FAILURE_GRACE_PERIOD: Millis = 60_000;
 
-/// How long scrapes are answered from before while one reading goes on: it may wait for a table that somebody holds.
-const HELD_UP: Millis = 300_000;
+/// How long scrapes get the previous sample while a refresh is running, for example waiting on a
+/// table lock.
+const MAX_REFRESH_STALL: Millis = 300_000;
 
-/// Attempts are counted up to this long ago: a transaction that is still open may end with an older time.
-const SETTLED: Millis = 2_000;
+/// Attempts are counted with this delay, because an open transaction may still commit an older
+/// timestamp.
+const COMMIT_DELAY: Millis = 2_000;
 
-/// Metrics, and up to where SQL was counted.
+/// Metrics sampled from the database, with cursors and caches.
 #[derive(Debug, Default)]
-pub struct Sampler {
+pub struct MetricsSampler {
     metrics: Metrics,
-    seen: Mutex<Seen>,
-    /// Whether samples are read ahead.
-    kept: AtomicBool,
-    asked_at: AtomicI64,
-    /// When somebody last began to look at what was seen.
-    looked_at: AtomicI64,
-    counted: std::sync::Mutex<Option<(Millis, BacklogCounts)>>,
-    /// When a full fileserver's replicas were summed, how many they were, and their bytes.
-    summed: std::sync::Mutex<BTreeMap<FileserverId, (Millis, i64, i64)>>,
-    /// What was in the way of emptying a fileserver, and until when that is said again.
-    blocking: std::sync::Mutex<BTreeMap<FileserverId, (Instant, Vec<Blocking>)>>,
-    /// When goals are evaluated whose files name no schedule; none: nobody said.
-    pub(super) usual: Option<cron::Schedule>,
-    /// How drains went, for what is foretold of them.
-    pub(super) courses: Courses,
+    sample_state: Mutex<SampleState>,
+    /// Whether the background refresh is running.
+    background_refresh: AtomicBool,
+    last_request_at: AtomicI64,
+    /// When the sample state was last locked.
+    last_locked_at: AtomicI64,
+    backlog_cache: std::sync::Mutex<Option<(Millis, BacklogCounts)>>,
+    /// Cached totals of large fileservers: time, replica count and bytes.
+    usage_cache: std::sync::Mutex<BTreeMap<FileserverId, (Millis, i64, i64)>>,
+    /// Cached drain blockers per fileserver, with their expiry.
+    blocker_cache: std::sync::Mutex<BTreeMap<FileserverId, (Instant, Vec<DrainBlocker>)>>,
+    /// Schedule of goals that define none, if known.
+    pub(super) default_schedule: Option<cron::Schedule>,
+    /// Drain progress history, used for forecasts.
+    pub(super) drain_history: DrainHistory,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct SampleState {
     sampled_at: Millis,
-    /// Since when SQL cannot be read, though it is there.
+    /// Since when sampling has been failing although the database is reachable.
     failing_since: Option<Millis>,
     goals: BTreeSet<String>,
     evaluation: Option<i64>,
     ended_until: Option<Millis>,
     drift: Option<i64>,
-    carried: Carried,
+    carried: DeliveryCounts,
 }
 
-impl Seen {
-    /// One reading that fails, as while a connection is replaced, costs no scrape: what was read before will do, and this
-    /// process and its engines are told of in any case.
-    fn forgive(&mut self, read: Result<()>, now: Millis) -> Result<()> {
+impl SampleState {
+    /// Tolerates brief sampling failures, for example during a reconnect. The scrape then gets the
+    /// previous sample and current in-process metrics.
+    fn tolerate_failure(&mut self, read: Result<()>, now: Millis) -> Result<()> {
         let Err(error) = read else {
             self.failing_since = None;
             return Ok(());
         };
-        if (0..FORGIVEN).contains(&(now - *self.failing_since.get_or_insert(now))) {
-            tracing::debug!(error = &error as &dyn std::error::Error, "metrics could not be read from SQL");
+        if (0..FAILURE_GRACE_PERIOD).contains(&(now - *self.failing_since.get_or_insert(now))) {
+            tracing::debug!(error = &error as &dyn std::error::Error, "failed to sample metrics from the database");
             return Ok(());
         }
         Err(error)
     }
 }
 
-impl Sampler {
-    /// One that fills these, where goals without a schedule of their own have this one.
+impl MetricsSampler {
+    /// Creates a sampler that updates `metrics`, with the given default goal schedule.
     #[must_use]
-    pub fn of(metrics: Metrics, usual: cron::Schedule) -> Self {
-        Self { metrics, usual: Some(usual), ..Self::default() }
+    pub fn new(metrics: Metrics, default_schedule: cron::Schedule) -> Self {
+        Self { metrics, default_schedule: Some(default_schedule), ..Self::default() }
     }
 
-    /// Reads ahead until the program stops.
-    pub async fn keep(&self, api: &Api) {
-        self.kept.store(true, Ordering::Relaxed);
+    /// Refreshes samples in the background until shutdown.
+    pub async fn run_refresh_loop(&self, api: &ApiState) {
+        self.background_refresh.store(true, Ordering::Relaxed);
         loop {
             tokio::select! {
                 () = api.stopping.cancelled() => return,
-                () = tokio::time::sleep(AHEAD) => {}
+                () = tokio::time::sleep(REFRESH_INTERVAL) => {}
             }
-            let wanted = clock::now() - self.asked_at.load(Ordering::Relaxed) < WANTED;
-            if !wanted || api.db.standing().is_away() {
+            let in_demand = clock::now() - self.last_request_at.load(Ordering::Relaxed) < REFRESH_IDLE_TIMEOUT;
+            if !in_demand || api.db.health().is_down() {
                 continue;
             }
-            let mut seen = self.seen.lock().await;
-            self.looked_at.store(clock::now(), Ordering::Relaxed);
-            if let Err(error) = self.renew(api, &mut seen).await {
+            let mut sample_state = self.sample_state.lock().await;
+            self.last_locked_at.store(clock::now(), Ordering::Relaxed);
+            if let Err(error) = self.refresh(api, &mut sample_state).await {
                 tracing::debug!(
                     error = &error as &dyn std::error::Error,
-                    "metrics could not be read from SQL"
+                    "failed to sample metrics from the database"
                 );
             }
         }
     }
 
-    /// All metrics as text, read again from SQL if the last reading is old.
+    /// Returns all metrics as text, sampling again if the last sample is stale.
     ///
     /// # Errors
-    /// When the engine fails.
-    pub async fn text(&self, api: &Api) -> Result<String> {
-        self.asked_at.store(clock::now(), Ordering::Relaxed);
-        let kept = self.kept.load(Ordering::Relaxed);
-        let mut seen = match self.seen.try_lock() {
-            Ok(seen) => seen,
-            // It is being read just now.
-            Err(_) if kept => return self.as_before(clock::now()),
-            Err(_) => self.seen.lock().await,
+    /// Fails on a database error.
+    pub async fn text(&self, api: &ApiState) -> Result<String> {
+        self.last_request_at.store(clock::now(), Ordering::Relaxed);
+        let background_refresh = self.background_refresh.load(Ordering::Relaxed);
+        let mut sample_state = match self.sample_state.try_lock() {
+            Ok(sample_state) => sample_state,
+            // A refresh is in progress.
+            Err(_) if background_refresh => return self.previous_sample(clock::now()),
+            Err(_) => self.sample_state.lock().await,
         };
-        self.looked_at.store(clock::now(), Ordering::Relaxed);
-        self.engines(api, &mut seen);
-        // What SQL says is as old as SQL's last answer.
-        // A clock that was set back must not make a reading last.
-        let (age, fresh) = (clock::now() - seen.sampled_at, if kept { STALE } else { FRESH });
-        if !(0..fresh).contains(&age) && !api.db.standing().is_away() {
-            let read = self.renew(api, &mut seen).await;
-            seen.forgive(read, clock::now())?;
+        self.last_locked_at.store(clock::now(), Ordering::Relaxed);
+        self.export_process_metrics(api, &mut sample_state);
+        // Database metrics are as old as the last successful sample. A negative age (clock set
+        // back) counts as stale.
+        let (age, fresh) = (clock::now() - sample_state.sampled_at, if background_refresh { MAX_SAMPLE_AGE } else { MIN_SAMPLE_INTERVAL });
+        if !(0..fresh).contains(&age) && !api.db.health().is_down() {
+            let read = self.refresh(api, &mut sample_state).await;
+            sample_state.tolerate_failure(read, clock::now())?;
         }
         Ok(self.metrics.text().unwrap_or_default())
     }
 
-    /// What was read before will do, but not for ever: nobody would be called while nothing is known any more.
-    fn as_before(&self, now: Millis) -> Result<String> {
-        if now - self.looked_at.load(Ordering::Relaxed) < HELD_UP {
+    /// Returns the previous sample, but only for a limited time, so that a stuck refresh triggers
+    /// an alert.
+    fn previous_sample(&self, now: Millis) -> Result<String> {
+        if now - self.last_locked_at.load(Ordering::Relaxed) < MAX_REFRESH_STALL {
             return Ok(self.metrics.text().unwrap_or_default());
         }
-        let why = "metrics are not read from SQL to the end for five minutes: does somebody hold a table?";
-        Err(DatabaseError::Unreadable(why.to_owned()))
+        let why = "metrics sampling has not finished for five minutes: check for table locks";
+        Err(DatabaseError::InvalidData(why.to_owned()))
     }
 
-    /// How many findings are open, by state: a few seconds old where they are so many that counting takes longer than
-    /// a person waits.
+    /// Counts open findings by state. For a large backlog the counts may be a few seconds old.
     ///
     /// # Errors
-    /// When the engine fails.
+    /// Fails on a database error.
     pub async fn backlog(&self, db: &Database) -> Result<BacklogCounts> {
         let now = clock::now();
-        let last = self.counted.lock().ok().and_then(|last| last.clone());
-        if let Some((at, counts)) = last.filter(|_| self.kept.load(Ordering::Relaxed))
-            && counts.total() >= DEEP
+        let last = self.backlog_cache.lock().ok().and_then(|last| last.clone());
+        if let Some((at, counts)) = last.filter(|_| self.background_refresh.load(Ordering::Relaxed))
+            && counts.total() >= LARGE_BACKLOG
         {
-            // Whoever looks at a deep backlog looks again.
-            self.asked_at.store(now, Ordering::Relaxed);
-            if (0..STALE).contains(&(now - at)) {
+            // Keep the background refresh running: the client is likely to poll.
+            self.last_request_at.store(now, Ordering::Relaxed);
+            if (0..MAX_SAMPLE_AGE).contains(&(now - at)) {
                 return Ok(counts);
             }
         }
         self.count(db).await
     }
 
-    /// How many replicas a fileserver holds, and their bytes. Of a full one these are summed now and then, and said in
-    /// proportion meanwhile: who watches a drain looks each second.
+    /// Returns a fileserver's replica count and bytes. For a large fileserver the bytes are scaled
+    /// from a cached total, because drain watchers poll every second.
     ///
     /// # Errors
-    /// When the engine fails.
-    pub async fn held(&self, db: &Database, id: FileserverId) -> Result<(i64, i64)> {
-        let Some(many) = drains::many(db, id).await? else { return drains::held(db, id).await };
+    /// Fails on a database error.
+    pub async fn usage(&self, db: &Database, id: FileserverId) -> Result<(i64, i64)> {
+        let Some(replica_count) = drains::approximate_replica_count(db, id).await? else { return drains::replica_usage(db, id).await };
         let now = clock::now();
-        let last = self.summed.lock().ok().and_then(|summed| summed.get(&id).copied());
-        if let Some((at, held, bytes)) = last
-            && (0..SUMMED).contains(&(now - at))
+        let last = self.usage_cache.lock().ok().and_then(|usage_cache| usage_cache.get(&id).copied());
+        if let Some((at, usage, bytes)) = last
+            && (0..USAGE_CACHE_TTL).contains(&(now - at))
         {
-            let bytes = i128::from(bytes) * i128::from(many) / i128::from(held.max(1));
-            return Ok((many, i64::try_from(bytes).unwrap_or(i64::MAX)));
+            let bytes = i128::from(bytes) * i128::from(replica_count) / i128::from(usage.max(1));
+            return Ok((replica_count, i64::try_from(bytes).unwrap_or(i64::MAX)));
         }
-        let (held, bytes) = drains::held(db, id).await?;
-        if let Ok(mut summed) = self.summed.lock() {
-            summed.insert(id, (now, held, bytes));
+        let (usage, bytes) = drains::replica_usage(db, id).await?;
+        if let Ok(mut usage_cache) = self.usage_cache.lock() {
+            usage_cache.insert(id, (now, usage, bytes));
         }
-        Ok((held, bytes))
+        Ok((usage, bytes))
     }
 
-    /// Findings in the way of emptying a fileserver, at most `limit`. In a deep backlog they are looked for now and then:
-    /// who watches a drain looks each second.
+    /// Returns up to `limit` findings that block a drain. Slow results are cached, because drain
+    /// watchers poll every second.
     ///
     /// # Errors
-    /// When the engine fails.
-    pub async fn blocking(&self, db: &Database, id: FileserverId, limit: i64) -> Result<Vec<Blocking>> {
-        let began = Instant::now();
-        let last = self.blocking.lock().ok().and_then(|all| all.get(&id).cloned());
+    /// Fails on a database error.
+    pub async fn blocking(&self, db: &Database, id: FileserverId, limit: i64) -> Result<Vec<DrainBlocker>> {
+        let started = Instant::now();
+        let last = self.blocker_cache.lock().ok().and_then(|all| all.get(&id).cloned());
         if let Some((until, found)) = last
-            && began < until
+            && started < until
         {
             return Ok(found);
         }
         let found = drains::blockers(db, id, limit).await?;
-        if let Ok(mut all) = self.blocking.lock() {
-            all.insert(id, (Instant::now() + rest_after(began.elapsed()), found.clone()));
+        if let Ok(mut all) = self.blocker_cache.lock() {
+            all.insert(id, (Instant::now() + blocker_cache_ttl(started.elapsed()), found.clone()));
         }
         Ok(found)
     }
@@ -234,42 +239,42 @@ impl Sampler {
     async fn count(&self, db: &Database) -> Result<BacklogCounts> {
         let at = clock::now();
         let counts = report::backlog::counts(db).await?;
-        if let Ok(mut last) = self.counted.lock() {
+        if let Ok(mut last) = self.backlog_cache.lock() {
             *last = Some((at, counts.clone()));
         }
         Ok(counts)
     }
 
-    async fn renew(&self, api: &Api, seen: &mut Seen) -> Result<()> {
-        self.sample(api, seen).await?;
-        seen.sampled_at = clock::now();
+    async fn refresh(&self, api: &ApiState, sample_state: &mut SampleState) -> Result<()> {
+        self.sample(api, sample_state).await?;
+        sample_state.sampled_at = clock::now();
         Ok(())
     }
 
-    async fn sample(&self, api: &Api, seen: &mut Seen) -> Result<()> {
+    async fn sample(&self, api: &ApiState, sample_state: &mut SampleState) -> Result<()> {
         let db = &api.db;
         let now = db.now().await?;
         let states = goals::states(db).await?;
         let pauses = pauses::all(db).await?;
-        let held = pauses.iter().filter(|pause| pause.goal().is_some()).count();
-        self.metrics.goals(states.iter().filter(|goal| goal.file_error.is_some()).count(), held);
-        self.tell_goals(&states, seen);
+        let paused_goals = pauses.iter().filter(|pause| pause.goal().is_some()).count();
+        self.metrics.goals(states.iter().filter(|goal| goal.file_error.is_some()).count(), paused_goals);
+        self.export_goals(&states, sample_state);
         for goal in &states {
-            self.metrics.goal_muted(&goal.goal, codes::muted::is_quiet(&goal.goal, &pauses));
+            self.metrics.goal_muted(&goal.goal, health_checks::muted::is_goal_muted(&goal.goal, &pauses));
         }
-        super::goals::tell_severities(&self.metrics, &(api.hooks.goals)(), &states);
+        super::goals::export_severities(&self.metrics, &(api.hooks.goals)(), &states);
         let (all, drains) = (fileservers::all(db).await?, drains::all(db).await?);
         for health in Health::ALL {
             let count =
-                all.iter().filter(|one| one.health == *health && !codes::is_gone(one, &drains)).count();
+                all.iter().filter(|item| item.health == *health && !health_checks::is_retired_or_lost(item, &drains)).count();
             self.metrics.fileservers(*health, i64::try_from(count).unwrap_or(i64::MAX));
         }
-        for one in &all {
-            self.metrics.disk(&one.name, &one.rack, one.disk_used, one.capacity);
+        for item in &all {
+            self.metrics.disk(&item.name, &item.rack, item.disk_used, item.capacity);
         }
-        let told = forecasts::rows(api, now).await?;
-        self.metrics.forecasts(told.iter().filter_map(|one| Some((one.goal.as_str(), one.seconds?))));
-        for (name, count) in tidying::locks_removed(db).await? {
+        let estimates = forecasts::rows(api, now).await?;
+        self.metrics.forecasts(estimates.iter().filter_map(|item| Some((item.goal.as_str(), item.seconds?))));
+        for (name, count) in maintenance::locks_removed(db).await? {
             self.metrics.locks_removed(&name, count);
         }
         let backlog = self.count(db).await?;
@@ -277,62 +282,63 @@ impl Sampler {
             self.metrics.backlog(*state, backlog.of(*state));
         }
         self.metrics.backlog_age(backlog.oldest.map_or(0, |oldest| (now - oldest).max(0) / 1_000));
-        let brakes = brakes::all(db).await?;
-        let stalled = codes::stalled(db, &backlog, now).await?;
+        let brakes = circuit_breakers::all(db).await?;
+        let stalled = health_checks::stalled(db, &backlog, now).await?;
         let (goals, backlog, fileservers) = (&states, &backlog, &all);
-        let unknown = inventory::unknown(db).await?;
-        let lost = pushes::history_lost(db).await?;
-        let unattended = codes::unattended(api, &states, now).await?;
-        let pushed = pushes::lately(db, now - codes::LATELY).await?;
-        let unfit = steering::unfit(api).await?;
-        let (redis, sql) = (api.redis_away(), api.db.standing().trouble());
-        let (repairs, without_file) = (api.limited.repairs.wrong(), codes::without_file(api));
-        let facts = Facts {
+        let unknown = inventory::count_unknown(db).await?;
+        let lost = pushes::repositories_ahead_of_database(db).await?;
+        let unattended = health_checks::overdue_goals(api, &states, now).await?;
+        let pushed = pushes::recent_counts(db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
+        let unfit = overrides::invalid_overrides(api).await?;
+        let (redis, sql) = (api.redis_error(), api.db.health().problem());
+        let (repairs, without_file) = (api.limits.repairs.load_error(), health_checks::missing_repair_files(api));
+        let facts = HealthInputs {
             goals,
             backlog,
             fileservers,
             drains: &drains,
             brakes: &brakes,
-            unknown: &unknown,
-            lost: &lost,
-            pushed,
+            unknown_replicas: &unknown,
+            ahead_of_database: &lost,
+            recent_pushes: pushed,
             stalled: &stalled,
-            unattended: &unattended,
-            unfit: &unfit,
-            repairs: repairs.as_deref(),
-            without_file: &without_file,
-            sql: sql.as_deref(),
-            redis: redis.as_deref(),
+            overdue_goals: &unattended,
+            invalid_overrides: &unfit,
+            repair_file_error: repairs.as_deref(),
+            missing_repair_files: &without_file,
+            database_error: sql.as_deref(),
+            redis_error: redis.as_deref(),
             pauses: &pauses,
             now,
         };
-        let raised = codes::report(&facts).codes;
-        for code in codes::ALL {
-            self.metrics.health(code, raised.iter().any(|one| one == code));
+        let raised = health_checks::report(&facts).codes;
+        for code in health_checks::ALL {
+            self.metrics.health(code, raised.iter().any(|item| item == code));
         }
-        let drift = suspects::audit::drift(db).await?;
-        self.metrics.drift(u64::try_from(drift - seen.drift.unwrap_or(drift)).unwrap_or_default());
-        seen.drift = Some(drift);
-        self.count_evaluations(db, seen).await?;
-        self.count_attempts(db, seen, now - SETTLED).await
+        let drift = candidates::background_scan::drift(db).await?;
+        self.metrics.drift(u64::try_from(drift - sample_state.drift.unwrap_or(drift)).unwrap_or_default());
+        sample_state.drift = Some(drift);
+        self.count_evaluations(db, sample_state).await?;
+        self.count_attempts(db, sample_state, now - COMMIT_DELAY).await
     }
 
-    /// How each goal stands. Of one that is gone nothing is said any more: its last word would stay for ever.
-    fn tell_goals(&self, states: &[GoalStatus], seen: &mut Seen) {
+    /// Exports each goal's state and removes the series of deleted goals, which would otherwise
+    /// persist.
+    fn export_goals(&self, states: &[GoalStatus], sample_state: &mut SampleState) {
         for goal in states {
             self.metrics.goal(&goal.goal, goal.state, goal.findings, goal.file_error.is_some());
         }
         let goals: BTreeSet<String> = states.iter().map(|goal| goal.goal.clone()).collect();
-        for gone in seen.goals.difference(&goals) {
-            self.metrics.goal_is_gone(gone);
+        for gone in sample_state.goals.difference(&goals) {
+            self.metrics.remove_goal(gone);
         }
-        seen.goals = goals;
+        sample_state.goals = goals;
     }
 
-    /// Counters begin at the first look: what came before belongs to a process that is gone.
-    async fn count_evaluations(&self, db: &Database, seen: &mut Seen) -> Result<()> {
-        let Some(mut last) = seen.evaluation else {
-            seen.evaluation = Some(report::tally::last_evaluation(db).await?);
+    /// Counters start at the first sample; earlier evaluations belong to a previous process.
+    async fn count_evaluations(&self, db: &Database, sample_state: &mut SampleState) -> Result<()> {
+        let Some(mut last) = sample_state.evaluation else {
+            sample_state.evaluation = Some(report::tally::last_evaluation(db).await?);
             return Ok(());
         };
         for tally in report::tally::evaluations_after(db, last).await? {
@@ -344,46 +350,46 @@ impl Sampler {
                 self.metrics.evaluations(&tally.goal, state, u64::try_from(count).unwrap_or_default());
             }
         }
-        seen.evaluation = Some(last);
+        sample_state.evaluation = Some(last);
         Ok(())
     }
 
-    /// What the process knows without asking.
-    fn engines(&self, api: &Api, seen: &mut Seen) {
-        let standing = api.db.standing();
-        self.metrics.database(standing.trouble().is_none(), standing.round_trip);
-        self.metrics.pace(api.pace.load(Ordering::Relaxed));
-        if let Some(trouble) = standing.trouble().filter(|_| standing.is_away()) {
-            tracing::debug!(trouble, "metrics are not read from SQL");
+    /// Updates the metrics that need no database query.
+    fn export_process_metrics(&self, api: &ApiState, sample_state: &mut SampleState) {
+        let db_health = api.db.health();
+        self.metrics.database(db_health.problem().is_none(), db_health.round_trip);
+        self.metrics.rate_ratio(api.rate_percent.load(Ordering::Relaxed));
+        if let Some(trouble) = db_health.problem().filter(|_| db_health.is_down()) {
+            tracing::debug!(trouble, "skipping database metrics");
             self.metrics.health("SQL_AWAY", true);
         }
-        if let Some(post) = &api.post {
-            self.count_reminders(post.carried(), seen);
-            self.metrics.redis(api.redis_away().is_none());
+        if let Some(post) = &api.outbox {
+            self.count_notifications(post.delivery_counts(), sample_state);
+            self.metrics.redis(api.redis_error().is_none());
         }
     }
 
-    fn count_reminders(&self, carried: Carried, seen: &mut Seen) {
-        self.metrics.reminders("sent", carried.sent - seen.carried.sent);
-        self.metrics.reminders("lost", carried.lost - seen.carried.lost);
-        seen.carried = carried;
+    fn count_notifications(&self, carried: DeliveryCounts, sample_state: &mut SampleState) {
+        self.metrics.notifications("sent", carried.sent - sample_state.carried.sent);
+        self.metrics.notifications("lost", carried.lost - sample_state.carried.lost);
+        sample_state.carried = carried;
     }
 
-    async fn count_attempts(&self, db: &Database, seen: &mut Seen, until: Millis) -> Result<()> {
-        if let Some(from) = seen.ended_until {
-            for ended in report::tally::ended_between(db, from, until).await? {
+    async fn count_attempts(&self, db: &Database, sample_state: &mut SampleState, until: Millis) -> Result<()> {
+        if let Some(from) = sample_state.ended_until {
+            for ended in report::tally::finished_between(db, from, until).await? {
                 let count = u64::try_from(ended.count).unwrap_or_default();
                 self.metrics.attempts(&ended.repair, &ended.outcome, count);
             }
         }
-        seen.ended_until = Some(until);
+        sample_state.ended_until = Some(until);
         Ok(())
     }
 }
 
-/// How long an answer is kept that took so long.
-fn rest_after(took: Duration) -> Duration {
-    if took < QUICK { Duration::ZERO } else { (took * RESTS).min(LONGEST) }
+/// Returns how long to cache a result that took this long to compute.
+fn blocker_cache_ttl(took: Duration) -> Duration {
+    if took < SLOW_SCAN_THRESHOLD { Duration::ZERO } else { (took * BLOCKER_CACHE_FACTOR).min(MAX_BLOCKER_CACHE_TTL) }
 }
 
 #[cfg(test)]

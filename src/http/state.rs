@@ -1,19 +1,19 @@
-//! What every handler works with.
+//! State shared by all handlers.
 
-use super::access::Door;
-use super::sampler::Sampler;
+use super::auth::AuthConfig;
+use super::sampler::MetricsSampler;
 use crate::database::Database;
-use crate::goal::library::Entry;
-use crate::goal::session::Source;
-use crate::goal::setting::Setting;
+use crate::goal::library::GoalEntry;
+use crate::goal::session::GoalEvaluator;
+use crate::goal::overrides::GoalOverride;
 use crate::model::Millis;
 use crate::model::checksum::ChecksumKey;
 use crate::model::fleet::Fileserver;
 use crate::model::id::RepositoryId;
-use crate::model::push::Listing;
-use crate::model::wire::push::{Command, RefName};
-use crate::queue::{Carrier, Post};
-use crate::repair::Current;
+use crate::model::push::RefListing;
+use crate::model::wire::push::{RefCommand, RefName};
+use crate::queue::{TransportStatus, Outbox};
+use crate::repair::RepairRegistry;
 use axum::body::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::BoxStream;
@@ -21,121 +21,122 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU32;
 use tokio_util::sync::CancellationToken;
 
-/// Signs a grant to import a repository on a fileserver, until a moment.
-pub type SignImport = dyn Fn(RepositoryId, &Fileserver, Millis) -> String + Send + Sync;
+/// Signs a grant to import a repository on a fileserver, valid until the given time.
+pub type SignImportHook = dyn Fn(RepositoryId, &Fileserver, Millis) -> String + Send + Sync;
 
-/// Asks controllers to evaluate these goals at once.
-pub type Evaluate = dyn Fn(&[String]) + Send + Sync;
+/// Triggers an immediate evaluation of the named goals.
+pub type EvaluateHook = dyn Fn(&[String]) + Send + Sync;
 
-/// Looks at the goals' files now.
-pub type CatchUp = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
+/// Reloads the goal files.
+pub type ReloadGoalsHook = dyn Fn() -> BoxFuture<'static, ()> + Send + Sync;
 
-/// Where a fileserver keeps a repository.
-pub type PathOf = dyn Fn(&Fileserver, RepositoryId) -> String + Send + Sync;
+/// Returns the path of a repository on a fileserver.
+pub type ReplicaPathHook = dyn Fn(&Fileserver, RepositoryId) -> String + Send + Sync;
 
-/// How changes of references ended: each, in the order asked for, and why it was not changed; or why nothing was.
-pub type ReferencesEnded = Result<Vec<(RefName, Option<String>)>, String>;
+/// Each ref's name and rejection reason in request order, or an error for the whole request.
+pub type RefUpdateResults = Result<Vec<(RefName, Option<String>)>, String>;
 
-/// Changes references of a repository, each by its old value; all or none, if so wished.
-pub type ChangeReferences =
-    dyn Fn(RepositoryId, Vec<Command>, bool) -> BoxFuture<'static, ReferencesEnded> + Send + Sync;
+/// Updates refs if they have their expected old values. The flag makes the update atomic.
+pub type UpdateRefsHook =
+    dyn Fn(RepositoryId, Vec<RefCommand>, bool) -> BoxFuture<'static, RefUpdateResults> + Send + Sync;
 
-/// Points HEAD of a repository at a branch, by its full name.
-pub type SetHead = dyn Fn(RepositoryId, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
+/// Points a repository's HEAD at a branch, given by its full name.
+pub type SetHeadHook = dyn Fn(RepositoryId, String) -> BoxFuture<'static, Result<(), String>> + Send + Sync;
 
 /// Delivers a repository's pending removal markers, best effort.
-pub type DeliverMarkers = dyn Fn(RepositoryId) -> BoxFuture<'static, ()> + Send + Sync;
+pub type DeliverMarkersHook = dyn Fn(RepositoryId) -> BoxFuture<'static, ()> + Send + Sync;
 
-/// Whether a repository has no reference.
-pub type IsEmpty = dyn Fn(RepositoryId) -> BoxFuture<'static, Result<bool, String>> + Send + Sync;
+/// Returns whether a repository has no refs.
+pub type IsEmptyHook = dyn Fn(RepositoryId) -> BoxFuture<'static, Result<bool, String>> + Send + Sync;
 
-/// Populates an empty repository with these references and a pack of everything that they lead to.
-pub type Populate = dyn Fn(
+/// Populates an empty repository with refs and a pack of all reachable objects.
+pub type PopulateHook = dyn Fn(
         RepositoryId,
-        Listing,
+        RefListing,
         BoxStream<'static, std::io::Result<Bytes>>,
     ) -> BoxFuture<'static, Result<(), String>>
     + Send
     + Sync;
 
-/// What the API is handed because it may not do it itself.
+/// Operations that are injected because the API must not perform them directly.
 #[derive(Clone)]
-pub struct Hooks {
-    /// Signs a grant to import a repository on a fileserver, until a moment.
-    pub sign_import: Arc<SignImport>,
-    /// Asks controllers to evaluate these goals at once; none named: all.
-    pub evaluate: Arc<Evaluate>,
-    /// Where a fileserver keeps a repository: absolute once its agent has said where its root is, else below it.
-    pub path_of: Arc<PathOf>,
-    /// Changes references by the vote of their copies.
-    pub change_references: Arc<ChangeReferences>,
-    /// Points HEAD elsewhere, in the same way.
-    pub set_head: Arc<SetHead>,
+pub struct ApiHooks {
+    /// Signs a grant to import a repository on a fileserver, valid until the given time.
+    pub sign_import: Arc<SignImportHook>,
+    /// Triggers an immediate evaluation of the named goals, or of all goals if none is named.
+    pub evaluate: Arc<EvaluateHook>,
+    /// Returns a repository's path on a fileserver. The path is relative until the agent has
+    /// reported its storage root.
+    pub replica_path: Arc<ReplicaPathHook>,
+    /// Updates refs through a quorum vote.
+    pub update_refs: Arc<UpdateRefsHook>,
+    /// Updates HEAD through a quorum vote.
+    pub set_head: Arc<SetHeadHook>,
     /// Records a removal or undelete on the fileservers. The controller retries failures.
-    pub deliver_markers: Arc<DeliverMarkers>,
-    /// Whether a repository may be populated.
-    pub is_empty: Arc<IsEmpty>,
-    /// Populates a repository that is empty, by the vote of its copies.
-    pub populate: Arc<Populate>,
-    /// The goals as they are loaded now, as their files say: what is set over them is read when it matters.
-    pub goals: Arc<dyn Fn() -> Vec<Entry> + Send + Sync>,
-    /// Looks at the goals' files now, and not at the next time that they are looked at.
-    pub catch_up: Arc<CatchUp>,
+    pub deliver_markers: Arc<DeliverMarkersHook>,
+    /// Returns whether a repository is empty and can be populated.
+    pub is_empty: Arc<IsEmptyHook>,
+    /// Populates an empty repository through a quorum vote.
+    pub populate: Arc<PopulateHook>,
+    /// Returns the currently loaded goals, without overrides.
+    pub goals: Arc<dyn Fn() -> Vec<GoalEntry> + Send + Sync>,
+    /// Reloads the goal files now instead of at the next poll.
+    pub reload_goals: Arc<ReloadGoalsHook>,
 }
 
-/// The limits as files and configuration write them.
+/// Limits from the repair files and the configuration, without run-time overrides.
 #[derive(Debug, Clone, Default)]
-pub struct Limited {
-    /// The repairs.
-    pub repairs: Current,
-    /// Attempts in the whole fleet.
+pub struct ConfiguredLimits {
+    /// Current repair definitions.
+    pub repairs: RepairRegistry,
+    /// Maximum number of concurrent attempts in the fleet.
     pub in_flight: u32,
 }
 
-/// The state of the API. Cheap to clone.
+/// Shared state of the API handlers. Cheap to clone.
 #[derive(Clone)]
-pub struct Api {
-    /// The fleet's memory.
+pub struct ApiState {
+    /// The fleet database.
     pub db: Database,
-    /// Where goals are asked.
-    pub source: Source,
-    /// The limits as files and configuration write them.
-    pub limited: Limited,
-    /// What the configuration sets over goals' files.
-    pub configured: Arc<Vec<Setting>>,
-    /// What it is handed.
-    pub hooks: Hooks,
-    /// How it is reached.
-    pub door: Door,
-    /// The fleet's id.
+    /// Runs goal queries.
+    pub source: GoalEvaluator,
+    /// Limits from the repair files and the configuration, without run-time overrides.
+    pub limits: ConfiguredLimits,
+    /// Goal overrides from the configuration.
+    pub config_overrides: Arc<Vec<GoalOverride>>,
+    /// Injected operations.
+    pub hooks: ApiHooks,
+    /// Authentication settings.
+    pub auth: AuthConfig,
+    /// Fleet ID.
     pub fleet: String,
-    /// The controller that answers, by its id.
-    pub part: String,
-    /// The fleet's checksum key, for agents' enrolments.
+    /// ID of the controller that serves this API.
+    pub component_id: String,
+    /// The fleet's checksum key, included in agent credentials.
     pub checksum_key: ChecksumKey,
-    /// Where clients reach the routers; empty: nobody said.
+    /// Base URL of the routers for clone URLs; empty if not configured.
     pub clone_base: String,
-    /// Percent of a disk that new copies may fill.
-    pub fill_limit: i64,
-    /// What carries reminders between processes; none: nothing does.
-    pub post: Option<Post>,
-    /// At what share of its pace the controller beside it goes, in hundredths.
-    pub pace: Arc<AtomicU32>,
-    /// Cancelled when the program was asked to stop and still answers.
-    pub leaving: CancellationToken,
-    /// Metrics, and when they were last read from SQL.
-    pub sampler: Arc<Sampler>,
-    /// Cancelled when the program stops.
+    /// Maximum disk utilization for placing new replicas, in percent.
+    pub max_utilization: i64,
+    /// Outbox for notifications between processes, if configured.
+    pub outbox: Option<Outbox>,
+    /// Current rate of this process's controller, in percent of normal.
+    pub rate_percent: Arc<AtomicU32>,
+    /// Cancelled when shutdown is requested, while requests are still served.
+    pub shutdown_requested: CancellationToken,
+    /// Samples metrics from the database.
+    pub sampler: Arc<MetricsSampler>,
+    /// Cancelled when the process stops serving.
     pub stopping: CancellationToken,
 }
 
-impl Api {
-    /// What is wrong with Redis, if it is used and something is.
+impl ApiState {
+    /// Returns the Redis error, if Redis is configured and unreachable.
     #[must_use]
-    pub fn redis_away(&self) -> Option<String> {
-        match self.post.as_ref()?.carrier() {
-            Carrier::Away { why, .. } => Some(why),
-            Carrier::Unknown | Carrier::Here => None,
+    pub fn redis_error(&self) -> Option<String> {
+        match self.outbox.as_ref()?.transport_status() {
+            TransportStatus::Down { reason: why, .. } => Some(why),
+            TransportStatus::Unknown | TransportStatus::Up => None,
         }
     }
 }

@@ -1,21 +1,21 @@
-//! The fleet at a glance, and the codes that a person should know of.
+//! Endpoint for the fleet status, including health codes.
 
-use super::codes::{self, Facts};
-use super::drains::{in_seconds, progress};
+use super::health_checks::{self, HealthInputs};
+use super::drains::{forecast_seconds, progress};
 use super::forecasts;
-use super::goals::{unread_files, with_files};
-use super::problem::{Answer, Problem};
-use super::shapes::{Backlog, BrakeRow, DrainShown, FileserverRow, GoalRow, PartRow, PressureRow, Status};
-use super::state::Api;
-use super::steering;
+use super::goals::{ignored_file_notes, with_file_errors};
+use super::error::{ApiResult, ApiError};
+use super::types::{BacklogSummary, CircuitBreakerStatus, DrainSummary, FileserverSummary, GoalSummary, ComponentStatus, BackpressureStatus, FleetStatus};
+use super::state::ApiState;
+use super::overrides;
 use crate::database::drains::{self, Drain};
-use crate::database::parts::{self, Heard};
+use crate::database::components::{self, ComponentHeartbeat};
 use crate::database::pauses::{self, Pause};
 use crate::database::report::BacklogCounts;
-use crate::database::{brakes, fileservers, goals, inventory, pushes};
+use crate::database::{circuit_breakers, fileservers, goals, inventory, pushes};
 use crate::goal::Goal;
 use crate::model::Millis;
-use crate::model::brake::Brake;
+use crate::model::circuit_breaker::CircuitBreaker;
 use crate::model::finding::FindingState;
 use crate::model::fleet::Fileserver;
 use crate::model::goal::GoalStatus;
@@ -25,255 +25,257 @@ use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-/// A status that is not read within this is none.
-const PATIENCE: Duration = Duration::from_secs(8);
-/// How often and how far apart the database is asked again when a connection breaks: all of a pool may be broken.
-const TRIES: usize = 20;
-const BETWEEN: Duration = Duration::from_millis(100);
+/// Timeout for reading the status.
+const STATUS_TIMEOUT: Duration = Duration::from_secs(8);
+/// Number of retries after a broken connection. Every connection in the pool may be broken.
+const MAX_RETRIES: usize = 20;
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 
-/// A part says twice a minute that it is there: one that did not for so long is silent.
-const SILENT: Millis = 120_000;
+/// Components send a heartbeat every 30 seconds. After this long without one they are reported as
+/// down.
+const HEARTBEAT_TIMEOUT: Millis = 120_000;
 
 /// `GET /api/v1/status`
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn show(State(api): State<Api>) -> Answer<Status> {
+/// Fails on a database error.
+pub async fn show(State(api): State<ApiState>) -> ApiResult<FleetStatus> {
     Ok(Json(read(&api).await?))
 }
 
-/// Reads it.
+/// Reads the fleet status. Returns a reduced status if the database is unreachable.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn read(api: &Api) -> Result<Status, Problem> {
-    let trouble = api.db.standing().trouble();
-    if api.db.standing().is_away() {
-        return Ok(blind(api, &trouble.unwrap_or_default()));
+/// Fails on any other database error.
+pub async fn read(api: &ApiState) -> Result<FleetStatus, ApiError> {
+    let db_error = api.db.health().problem();
+    if api.db.health().is_down() {
+        return Ok(status_without_database(api, &db_error.unwrap_or_default()));
     }
     let reading = async {
-        // Its connection was given up in the middle: another one may be there already, or may be gone like it.
-        for _ in 0..TRIES {
-            match read_all(api, api.db.standing().trouble().as_deref()).await {
-                Err(_) if api.db.standing().trouble().is_none() => tokio::time::sleep(BETWEEN).await,
+        // Retry if the connection broke mid-query. The next connection may work or may be broken
+        // too.
+        for _ in 0..MAX_RETRIES {
+            match read_all(api, api.db.health().problem().as_deref()).await {
+                Err(_) if api.db.health().problem().is_none() => tokio::time::sleep(RETRY_DELAY).await,
                 read => return read,
             }
         }
         read_all(api, None).await
     };
-    match tokio::time::timeout(PATIENCE, reading).await {
+    match tokio::time::timeout(STATUS_TIMEOUT, reading).await {
         Ok(Ok(status)) => Ok(status),
-        Ok(Err(problem)) => match api.db.standing().trouble() {
-            Some(trouble) => Ok(blind(api, &trouble)),
+        Ok(Err(problem)) => match api.db.health().problem() {
+            Some(db_error) => Ok(status_without_database(api, &db_error)),
             None => Err(problem),
         },
         Err(_) => {
-            let trouble = api.db.standing().trouble();
-            Ok(blind(api, trouble.as_deref().unwrap_or("the database does not answer in time")))
+            let db_error = api.db.health().problem();
+            Ok(status_without_database(api, db_error.as_deref().unwrap_or("the database did not respond in time")))
         }
     }
 }
 
-/// What is known while the database says nothing: that.
-fn blind(api: &Api, trouble: &str) -> Status {
-    let (redis, repairs) = (api.redis_away(), api.limited.repairs.wrong());
-    let without_file = codes::without_file(api);
-    let facts = Facts {
+/// Builds the status reported while the database is unavailable.
+fn status_without_database(api: &ApiState, db_error: &str) -> FleetStatus {
+    let (redis, repairs) = (api.redis_error(), api.limits.repairs.load_error());
+    let without_file = health_checks::missing_repair_files(api);
+    let facts = HealthInputs {
         goals: &[],
         backlog: &BacklogCounts::default(),
         fileservers: &[],
         drains: &[],
         brakes: &[],
-        unknown: &[],
-        lost: &[],
-        pushed: pushes::Lately::default(),
+        unknown_replicas: &[],
+        ahead_of_database: &[],
+        recent_pushes: pushes::RecentPushCounts::default(),
         stalled: &[],
-        unattended: &[],
-        unfit: &[],
-        repairs: repairs.as_deref(),
-        without_file: &without_file,
-        sql: Some(trouble),
-        redis: redis.as_deref(),
+        overdue_goals: &[],
+        invalid_overrides: &[],
+        repair_file_error: repairs.as_deref(),
+        missing_repair_files: &without_file,
+        database_error: Some(db_error),
+        redis_error: redis.as_deref(),
         pauses: &[],
         now: 0,
     };
-    Status {
+    FleetStatus {
         goals: Vec::new(),
         backlog: backlog(facts.backlog, 0),
         forecasts: Vec::new(),
         fileservers: Vec::new(),
-        parts: Vec::new(),
+        components: Vec::new(),
         drains: Vec::new(),
-        brakes: Vec::new(),
-        pressure: None,
-        health: codes::report(&facts),
+        breakers: Vec::new(),
+        backpressure: None,
+        health: health_checks::report(&facts),
         notes: Vec::new(),
     }
 }
 
-async fn read_all(api: &Api, trouble: Option<&str>) -> Result<Status, Problem> {
+async fn read_all(api: &ApiState, db_error: Option<&str>) -> Result<FleetStatus, ApiError> {
     let now = api.db.now().await?;
-    (api.hooks.catch_up)().await;
+    (api.hooks.reload_goals)().await;
     let entries = (api.hooks.goals)();
-    let states = with_files(goals::states(&api.db).await?, &entries);
+    let states = with_file_errors(goals::states(&api.db).await?, &entries);
     let counts = api.sampler.backlog(&api.db).await?;
     let all = fileservers::all(&api.db).await?;
-    let brakes = brakes::all(&api.db).await?;
-    let held: BTreeMap<_, _> = brakes::held(&api.db).await?.into_iter().collect();
+    let brakes = circuit_breakers::all(&api.db).await?;
+    let held: BTreeMap<_, _> = circuit_breakers::held_counts(&api.db).await?.into_iter().collect();
     let rows = rows(api, &all).await?;
-    let heard = parts::heard(&api.db).await?;
+    let heartbeats = components::heartbeats(&api.db).await?;
     let drains = drains::all(&api.db).await?;
-    let unknown = inventory::unknown(&api.db).await?;
-    let lost = pushes::history_lost(&api.db).await?;
-    let pushed = pushes::lately(&api.db, now - codes::LATELY).await?;
-    let stalled = codes::stalled(&api.db, &counts, now).await?;
-    let unattended = codes::unattended(api, &states, now).await?;
-    let unfit = steering::unfit(api).await?;
-    let (redis, repairs) = (api.redis_away(), api.limited.repairs.wrong());
-    let without_file = codes::without_file(api);
+    let unknown = inventory::count_unknown(&api.db).await?;
+    let lost = pushes::repositories_ahead_of_database(&api.db).await?;
+    let pushed = pushes::recent_counts(&api.db, now - health_checks::PUSH_FAILURE_WINDOW).await?;
+    let stalled = health_checks::stalled(&api.db, &counts, now).await?;
+    let unattended = health_checks::overdue_goals(api, &states, now).await?;
+    let unfit = overrides::invalid_overrides(api).await?;
+    let (redis, repairs) = (api.redis_error(), api.limits.repairs.load_error());
+    let without_file = health_checks::missing_repair_files(api);
     let pauses = pauses::all(&api.db).await?;
-    let facts = Facts {
+    let facts = HealthInputs {
         goals: &states,
         backlog: &counts,
         fileservers: &all,
         drains: &drains,
         brakes: &brakes,
-        unknown: &unknown,
-        lost: &lost,
-        pushed,
+        unknown_replicas: &unknown,
+        ahead_of_database: &lost,
+        recent_pushes: pushed,
         stalled: &stalled,
-        unattended: &unattended,
-        unfit: &unfit,
-        repairs: repairs.as_deref(),
-        without_file: &without_file,
-        sql: trouble,
-        redis: redis.as_deref(),
+        overdue_goals: &unattended,
+        invalid_overrides: &unfit,
+        repair_file_error: repairs.as_deref(),
+        missing_repair_files: &without_file,
+        database_error: db_error,
+        redis_error: redis.as_deref(),
         pauses: &pauses,
         now,
     };
-    let health = codes::report(&facts);
-    let runs = |name: &str| entries.iter().find(|entry| entry.name == name)?.running.as_deref();
-    let shown = |status: GoalStatus| {
-        let runs = runs(&status.goal);
-        goal_row(status, &pauses, runs)
+    let health = health_checks::report(&facts);
+    let running_goal = |name: &str| entries.iter().find(|entry| entry.name == name)?.running.as_deref();
+    let summary = |status: GoalStatus| {
+        let running_goal = running_goal(&status.goal);
+        goal_summary(status, &pauses, running_goal)
     };
-    Ok(Status {
-        goals: states.into_iter().map(shown).collect(),
+    Ok(FleetStatus {
+        goals: states.into_iter().map(summary).collect(),
         backlog: backlog(&counts, now),
         forecasts: forecasts::rows(api, now).await?,
         fileservers: rows,
-        parts: heard.into_iter().map(|one| part_row(one, &api.part, now)).collect(),
-        drains: drains.iter().map(|one| drain_shown(api, one, now)).collect(),
-        brakes: brakes.into_iter().filter(|one| !one.is_over()).map(|one| brake_row(one, &held)).collect(),
-        pressure: pressure(api),
+        components: heartbeats.into_iter().map(|item| component_status(item, &api.component_id, now)).collect(),
+        drains: drains.iter().map(|item| drain_summary(api, item, now)).collect(),
+        breakers: brakes.into_iter().filter(|item| !item.is_reset()).map(|item| breaker_status(item, &held)).collect(),
+        backpressure: backpressure(api),
         health,
         notes: notes(api).await,
     })
 }
 
-/// What is to be known, and raises no code.
-async fn notes(api: &Api) -> Vec<String> {
-    let mut notes = api.db.standing().risks;
+/// Collects warnings that raise no health code.
+async fn notes(api: &ApiState) -> Vec<String> {
+    let mut notes = api.db.health().warnings;
     notes.extend(api.source.note().map(str::to_owned));
-    notes.extend(unread_files(api).await);
+    notes.extend(ignored_file_notes(api).await);
     notes
 }
 
-/// The brake `sql`, while it holds.
-fn pressure(api: &Api) -> Option<PressureRow> {
-    let pace = api.pace.load(Ordering::Relaxed);
-    let standing = api.db.standing();
+/// Returns the `sql` backpressure status while the controller is throttled.
+fn backpressure(api: &ApiState) -> Option<BackpressureStatus> {
+    let pace = api.rate_percent.load(Ordering::Relaxed);
+    let db_health = api.db.health();
     let millis = |time: Duration| Millis::try_from(time.as_millis()).unwrap_or(Millis::MAX);
-    (pace < 100).then(|| PressureRow {
+    (pace < 100).then(|| BackpressureStatus {
         name: "sql".to_owned(),
-        pace,
-        round_trip_ms: standing.round_trip.map(millis),
-        lag_ms: millis(standing.lag),
+        rate_percent: pace,
+        round_trip_ms: db_health.round_trip.map(millis),
+        lag_ms: millis(db_health.replication_lag),
     })
 }
 
-fn part_row(one: Heard, answers: &str, now: Millis) -> PartRow {
-    PartRow {
-        silent: one.seen_at.is_none_or(|at| now - at > SILENT),
-        answers: one.id == answers,
-        name: one.id,
-        role: one.role,
-        seen_at: one.seen_at,
+fn component_status(heartbeat: ComponentHeartbeat, own_id: &str, now: Millis) -> ComponentStatus {
+    ComponentStatus {
+        down: heartbeat.seen_at.is_none_or(|at| now - at > HEARTBEAT_TIMEOUT),
+        is_self: heartbeat.id == own_id,
+        name: heartbeat.id,
+        role: heartbeat.role,
+        seen_at: heartbeat.seen_at,
     }
 }
 
-fn drain_shown(api: &Api, drain: &Drain, now: Millis) -> DrainShown {
-    let (percent, told) = progress(drain, &api.sampler.courses.looks(drain, now), now);
-    let [seconds_left, least_seconds_left, most_seconds_left] = in_seconds(told);
-    DrainShown {
+fn drain_summary(api: &ApiState, drain: &Drain, now: Millis) -> DrainSummary {
+    let (percent, estimate) = progress(drain, &api.sampler.drain_history.samples(drain, now), now);
+    let [seconds_left, least_seconds_left, most_seconds_left] = forecast_seconds(estimate);
+    DrainSummary {
         name: drain.name.clone(),
         percent,
         left: drain.left,
         seconds_left,
-        least_seconds_left,
-        most_seconds_left,
+        min_seconds_left: least_seconds_left,
+        max_seconds_left: most_seconds_left,
         processes: drain.processes,
         lost: drain.lost_at.is_some(),
     }
 }
 
-fn brake_row(brake: Brake, held: &BTreeMap<String, i64>) -> BrakeRow {
-    BrakeRow {
+fn breaker_status(brake: CircuitBreaker, held: &BTreeMap<String, i64>) -> CircuitBreakerStatus {
+    CircuitBreakerStatus {
         held: held.get(&brake.name).copied().unwrap_or(0),
         name: brake.name,
         reason: brake.reason,
         since: brake.since,
-        holds: brake.holds,
-        approved: brake.approved,
+        tripped: brake.tripped,
+        approved_at: brake.approved_at,
     }
 }
 
-/// Fileservers with the number of their replicas.
+/// Returns fileserver summaries with replica counts.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn rows(api: &Api, all: &[Fileserver]) -> Result<Vec<FileserverRow>, Problem> {
+/// Fails on a database error.
+pub async fn rows(api: &ApiState, all: &[Fileserver]) -> Result<Vec<FileserverSummary>, ApiError> {
     let counts: BTreeMap<_, _> = fileservers::replica_counts(&api.db).await?.into_iter().collect();
-    Ok(all.iter().map(|one| row(one, counts.get(&one.id).copied().unwrap_or(0))).collect())
+    Ok(all.iter().map(|fileserver| row(fileserver, counts.get(&fileserver.id).copied().unwrap_or(0))).collect())
 }
 
-fn row(one: &Fileserver, replicas: i64) -> FileserverRow {
-    FileserverRow {
-        name: one.name.clone(),
-        rack: one.rack.clone(),
-        intent: one.intent,
-        health: one.health,
-        counts: one.counts,
+fn row(fileserver: &Fileserver, replicas: i64) -> FileserverSummary {
+    FileserverSummary {
+        name: fileserver.name.clone(),
+        rack: fileserver.rack.clone(),
+        intent: fileserver.intent,
+        health: fileserver.health,
+        counts_for_replication: fileserver.counts_for_replication,
         replicas,
-        disk_used: one.disk_used,
-        disk_free: one.disk_free,
+        disk_used: fileserver.disk_used,
+        disk_free: fileserver.disk_free,
     }
 }
 
-/// A goal as the lists show it, with the version of it that runs, if one does.
+/// Builds a goal's summary from its status, its pause and its running version, if any.
 #[must_use]
-pub fn goal_row(status: GoalStatus, pauses: &[Pause], runs: Option<&Goal>) -> GoalRow {
-    GoalRow {
-        paused: steering::of(pauses, &status.goal, runs),
+pub fn goal_summary(status: GoalStatus, pauses: &[Pause], running_goal: Option<&Goal>) -> GoalSummary {
+    GoalSummary {
+        paused: overrides::find_pause(pauses, &status.goal, running_goal),
         no_version: status.file_error.is_some() && status.digest.is_none(),
         file_error: status.file_error.clone(),
         name: status.goal,
         state: status.state,
         findings: status.findings,
-        at_least: status.at_least,
+        is_lower_bound: status.is_lower_bound,
         evaluated_at: status.evaluated_at,
-        took_ms: status.took_ms,
+        duration_ms: status.duration_ms,
         error: status.error.or(status.file_error),
     }
 }
 
-fn backlog(counts: &BacklogCounts, now: Millis) -> Backlog {
-    Backlog {
+fn backlog(counts: &BacklogCounts, now: Millis) -> BacklogSummary {
+    BacklogSummary {
         total: counts.total(),
         waiting: counts.of(FindingState::Waiting),
         ready: counts.of(FindingState::Ready),
         running: counts.of(FindingState::Running),
-        held: counts.of(FindingState::Held),
+        held: counts.of(FindingState::Blocked),
         stuck: counts.of(FindingState::Stuck),
         oldest_seconds: counts.oldest.map(|oldest| (now - oldest).max(0) / 1_000),
     }
@@ -290,42 +292,42 @@ mod tests {
             goal: name.into(),
             state,
             findings,
-            at_least: false,
+            is_lower_bound: false,
             evaluated_at: Some(1),
             finished_at: Some(1),
-            took_ms: Some(2),
+            duration_ms: Some(2),
             error: None,
             failures: 0,
             file_error: None,
             digest: None,
-            ended: None,
-            gave_way: None,
-            gave_way_at: None,
+            completed_digest: None,
+            rolled_back_digest: None,
+            rolled_back_at: None,
         }
     }
 
-    // Case 16: what is pending is never less than what is open.
+    // Case 16: the reported total includes every open finding.
     #[test]
-    fn the_backlog_counts_waiting_ready_running_held_and_stuck_together() {
+    fn backlog_total_includes_all_states() {
         let states: Vec<_> =
             FindingState::ALL.iter().zip([1, 20, 300, 4_000, 50_000]).map(|(s, n)| (*s, n)).collect();
-        let shown = backlog(&BacklogCounts { states, ..BacklogCounts::default() }, 0);
-        assert_eq!(shown.total, 54_321);
-        assert_eq!(shown.waiting + shown.ready + shown.running + shown.held + shown.stuck, shown.total);
+        let summary = backlog(&BacklogCounts { states, ..BacklogCounts::default() }, 0);
+        assert_eq!(summary.total, 54_321);
+        assert_eq!(summary.waiting + summary.ready + summary.running + summary.held + summary.stuck, summary.total);
     }
 
     #[test]
-    fn a_part_is_silent_after_it_said_nothing_for_minutes_or_never_anything() {
+    fn component_is_down_without_recent_heartbeat() {
         let row =
-            |seen_at| part_row(Heard { id: "c-1".into(), role: Role::Controller, seen_at }, "c-1", 1_000_000);
-        assert!(row(Some(940_000)).answers && !row(Some(940_000)).silent);
-        assert!(row(Some(870_000)).silent && row(None).silent);
+            |seen_at| component_status(ComponentHeartbeat { id: "c-1".into(), role: Role::Controller, seen_at }, "c-1", 1_000_000);
+        assert!(row(Some(940_000)).is_self && !row(Some(940_000)).down);
+        assert!(row(Some(870_000)).down && row(None).down);
     }
 
     #[test]
-    fn the_error_of_a_file_shows_where_the_evaluation_has_none() {
+    fn falls_back_to_file_error() {
         let status =
             GoalStatus { file_error: Some("goals/a.sql:7:12: no".into()), ..goal("a", GoalState::Met, 0) };
-        assert_eq!(goal_row(status, &[], None).error.as_deref(), Some("goals/a.sql:7:12: no"));
+        assert_eq!(goal_summary(status, &[], None).error.as_deref(), Some("goals/a.sql:7:12: no"));
     }
 }

@@ -1,11 +1,11 @@
-//! Tokens: who may ask, made, listed and withdrawn by admins.
+//! Admin endpoints that create, list and revoke API tokens.
 
-use super::access::secret;
-use super::fileservers::{noting, record};
-use super::parts::check_name;
-use super::problem::{Answer, Problem, reason};
-use super::shapes::{Changed, CreateToken, RevokeToken, TokenList, TokenMade, TokenShown};
-use super::state::Api;
+use super::auth::secret;
+use super::fileservers::{with_audit, record_audit};
+use super::components::check_name;
+use super::error::{ApiResult, ApiError, reason};
+use super::types::{ChangeResponse, CreateTokenRequest, RevokeTokenRequest, TokenList, CreateTokenResponse, TokenDetails};
+use super::state::ApiState;
 use crate::database::tokens::{self, NewToken, TokenRow};
 use crate::model::Millis;
 use crate::model::operator::Operator;
@@ -14,17 +14,17 @@ use axum::extract::{Path, Query, State};
 use serde::Deserialize;
 use utoipa::ToSchema;
 
-/// Tokens in one answer where nobody says how many, and at most.
-const USUAL: i64 = 100;
-const MOST: i64 = 1_000;
+/// Default page size.
+const DEFAULT_PAGE_SIZE: i64 = 100;
+const MAX_PAGE_SIZE: i64 = 1_000;
 
-/// The longest that a token that ends is good: ten years.
-const LONGEST: Millis = 3_653 * 86_400_000;
+/// Maximum lifetime of an expiring token: ten years.
+const MAX_TOKEN_LIFETIME: Millis = 3_653 * 86_400_000;
 
-/// Which are asked for.
+/// Pagination parameters of the token list.
 #[derive(Debug, Clone, Default, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
-pub struct Asked {
+pub struct TokenQuery {
     #[serde(default)]
     after: String,
     limit: Option<i64>,
@@ -33,98 +33,98 @@ pub struct Asked {
 /// `GET /api/v1/tokens?after=&limit=`
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn list(State(api): State<Api>, Query(asked): Query<Asked>) -> Answer<TokenList> {
-    let limit = asked.limit.unwrap_or(USUAL).clamp(1, MOST);
-    let mut rows = tokens::page(&api.db, &asked.after, limit + 1).await?;
+/// Fails on a database error.
+pub async fn list(State(api): State<ApiState>, Query(query): Query<TokenQuery>) -> ApiResult<TokenList> {
+    let limit = query.limit.unwrap_or(DEFAULT_PAGE_SIZE).clamp(1, MAX_PAGE_SIZE);
+    let mut rows = tokens::page(&api.db, &query.after, limit + 1).await?;
     let more = i64::try_from(rows.len()).is_ok_and(|count| count > limit);
     rows.truncate(usize::try_from(limit).unwrap_or(usize::MAX));
     let next = rows.last().filter(|_| more).map(|row| row.name.clone());
-    Ok(Json(TokenList { now: api.db.now().await?, tokens: rows.into_iter().map(shown).collect(), next }))
+    Ok(Json(TokenList { now: api.db.now().await?, tokens: rows.into_iter().map(token_details).collect(), next }))
 }
 
-fn shown(row: TokenRow) -> TokenShown {
-    TokenShown {
+fn token_details(row: TokenRow) -> TokenDetails {
+    TokenDetails {
         name: row.name,
         role: row.role,
         created_at: row.created_at,
         created_by: row.created_by,
         expires_at: row.expires_at,
         used_at: row.used_at,
-        withdrawn_at: row.withdrawn_at,
+        revoked_at: row.revoked_at,
     }
 }
 
-/// A new token: checked, made, its hash kept.
+/// Validates the request, generates a token and stores its hash.
 ///
 /// # Errors
-/// When its name or its time will not do, the name was given before, or the engine fails.
-pub async fn make(
+/// Fails if the name or lifetime is invalid, if the name was used before, or on a database error.
+pub async fn issue_token(
     db: &crate::database::Database,
-    who: &Operator,
-    ask: &CreateToken,
-) -> Result<TokenMade, Problem> {
-    check_name("a token", &ask.name)?;
-    if ask.name == Operator::LOCAL {
-        return Err(Problem::bad_request("whoever sits at the machine is called local: a token is not"));
+    operator: &Operator,
+    request: &CreateTokenRequest,
+) -> Result<CreateTokenResponse, ApiError> {
+    check_name("a token", &request.name)?;
+    if request.name == Operator::LOCAL {
+        return Err(ApiError::bad_request("the name local is reserved for loopback requests"));
     }
-    if ask.lasts_ms.is_some_and(|lasts| !(1_000..=LONGEST).contains(&lasts)) {
-        return Err(Problem::bad_request(
-            "a token is good for a second to ten years, or until it is withdrawn",
+    if request.ttl_ms.is_some_and(|lifetime| !(1_000..=MAX_TOKEN_LIFETIME).contains(&lifetime)) {
+        return Err(ApiError::bad_request(
+            "the token lifetime must be between one second and ten years, or unlimited",
         ));
     }
-    let made = |token, expires_at| TokenMade { name: ask.name.clone(), role: ask.role, token, expires_at };
-    if ask.dry_run {
-        return Ok(made(None, None));
+    let response = |token, expires_at| CreateTokenResponse { name: request.name.clone(), role: request.role, token, expires_at };
+    if request.dry_run {
+        return Ok(response(None, None));
     }
-    let token = secret::new()?;
-    let hash = secret::hash(&token).ok_or_else(|| Problem::failed("a new token is none"))?;
-    let new = NewToken { name: &ask.name, role: ask.role, hash: &hash, by: &who.name, lasts: ask.lasts_ms };
+    let token = secret::generate()?;
+    let hash = secret::hash(&token).ok_or_else(|| ApiError::failed("generated token is malformed"))?;
+    let new = NewToken { name: &request.name, role: request.role, hash: &hash, created_by: &operator.name, ttl: request.ttl_ms };
     let expires_at = tokens::create(db, &new).await?;
-    Ok(made(Some(token), expires_at))
+    Ok(response(Some(token), expires_at))
 }
 
 /// `POST /api/v1/tokens`
 ///
 /// # Errors
-/// As [`make`].
+/// Same as [`issue_token`].
 pub async fn create(
-    State(api): State<Api>,
-    who: Operator,
-    Json(ask): Json<CreateToken>,
-) -> Answer<TokenMade> {
-    let made = make(&api.db, &who, &ask).await?;
-    if made.token.is_some() {
-        let detail = serde_json::json!({ "role": ask.role, "expires_at": made.expires_at });
-        record(&api, &who, "token.create", &ask.name, ask.reason.as_deref(), detail).await?;
+    State(api): State<ApiState>,
+    operator: Operator,
+    Json(request): Json<CreateTokenRequest>,
+) -> ApiResult<CreateTokenResponse> {
+    let response = issue_token(&api.db, &operator, &request).await?;
+    if response.token.is_some() {
+        let detail = serde_json::json!({ "role": request.role, "expires_at": response.expires_at });
+        record_audit(&api, &operator, "token.create", &request.name, request.reason.as_deref(), detail).await?;
     }
-    Ok(Json(made))
+    Ok(Json(response))
 }
 
-/// `POST /api/v1/tokens/{name}/revoke`: done again, it changes nothing.
+/// `POST /api/v1/tokens/{name}/revoke`: idempotent.
 ///
 /// # Errors
-/// When there is no such token, there is no reason, or the engine fails.
+/// Fails if the token does not exist, if the reason is missing, or on a database error.
 pub async fn revoke(
-    State(api): State<Api>,
-    who: Operator,
+    State(api): State<ApiState>,
+    operator: Operator,
     Path(name): Path<String>,
-    Json(ask): Json<RevokeToken>,
-) -> Answer<Changed> {
-    let reason = reason(&ask.reason)?;
-    let found = tokens::named(&api.db, &name).await?;
+    Json(request): Json<RevokeTokenRequest>,
+) -> ApiResult<ChangeResponse> {
+    let reason = reason(&request.reason)?;
+    let found = tokens::by_name(&api.db, &name).await?;
     let found = found.ok_or_else(|| {
-        Problem::not_found(format!("there is no token {name:?}")).hint("`trued token list` names them")
+        ApiError::not_found(format!("token {name:?} not found")).hint("list tokens with `trued token list`")
     })?;
-    if found.withdrawn_at.is_some() || ask.dry_run {
-        let message = match found.withdrawn_at {
-            Some(_) => format!("token {name} was withdrawn already"),
-            None => format!("token {name} would be withdrawn"),
+    if found.revoked_at.is_some() || request.dry_run {
+        let message = match found.revoked_at {
+            Some(_) => format!("token {name} is already revoked"),
+            None => format!("token {name} would be revoked"),
         };
-        return Ok(Json(Changed { message, changed: false }));
+        return Ok(Json(ChangeResponse { message, changed: false }));
     }
     let detail = serde_json::json!({ "role": found.role });
-    let db = noting(&api, &who, "token.revoke", &name, Some(reason), detail);
-    let changed = tokens::withdraw(&db, &name).await?;
-    Ok(Json(Changed { message: format!("token {name} is good for nothing from now on"), changed }))
+    let db = with_audit(&api, &operator, "token.revoke", &name, Some(reason), detail);
+    let changed = tokens::revoke(&db, &name).await?;
+    Ok(Json(ChangeResponse { message: format!("token {name} is revoked"), changed }))
 }

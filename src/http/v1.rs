@@ -1,148 +1,149 @@
-//! Every route below `/api/v1`: what it is called by, who may, what it does.
+//! Route table of `/api/v1`: the path, required role and summary of each route.
 
-use super::routes::Routes;
+use super::routes::RouteTable;
 use super::{
-    adoptions, backlog, brakes, compare, drains, fileservers, goals, imports, limits, mutes, parts, past,
-    populating, references, removals, repositories, status, steering, stops, tokens, trial, why, work,
+    adopt, backlog, circuit_breakers, compare, drains, fileservers, goals, imports, limits, mutes, components, history,
+    populate, refs, removals, repositories, status, overrides, maintenance_leases, tokens, dry_run, why, work,
 };
 use crate::model::operator::OperatorRole::{Admin, Operator, Viewer};
 
-/// All of them.
+/// Returns all v1 routes.
 #[must_use]
-pub fn routes() -> Routes {
-    parts_and_tokens(repositories(fleet(goals(work(Routes::default())))))
+pub fn routes() -> RouteTable {
+    components_and_tokens(repositories(fleet(goals(work(RouteTable::default())))))
 }
 
-fn work(routes: Routes) -> Routes {
+fn work(routes: RouteTable) -> RouteTable {
     routes
-        .get("/status", Viewer, "The fleet at a glance", status::show)
-        .post("/health/{name}/mute", Operator, "Mutes a code or an unmet goal until a time", mutes::mute)
-        .post("/health/{name}/unmute", Operator, "Ends such a mute", mutes::unmute)
-        .get("/why", Viewer, "Why a repository, a copy or a fileserver is as it is", why::show)
-        .get("/backlog", Viewer, "Open findings that need a repair", backlog::list)
-        .get("/backlog/ids", Viewer, "The numbers of the findings that a filter matches", work::ids)
+        .get("/status", Viewer, "Get the fleet status", status::show)
+        .post("/health/{name}/mute", Operator, "Mute a health code or unmet goal temporarily", mutes::mute)
+        .post("/health/{name}/unmute", Operator, "Unmute a health code or unmet goal", mutes::unmute)
+        .get("/why", Viewer, "Explain the state of a repository, replica or fileserver", why::show)
+        .get("/backlog", Viewer, "List open findings that need a repair", backlog::list)
+        .get("/backlog/ids", Viewer, "List the IDs of findings that match a filter", work::ids)
         .post(
             "/backlog/retry",
             Operator,
-            "Begins chosen findings anew that are stuck or back off",
+            "Retry selected findings that are stuck or backing off",
             work::retry,
         )
-        .post("/backlog/cancel", Operator, "Ends the attempts of chosen findings", work::cancel)
-        .post("/backlog/bump", Operator, "Gives chosen findings another priority", work::bump)
-        .get("/backlog/{id}", Viewer, "One finding with its story", work::show)
-        .get("/attempts", Viewer, "What is queued and running", work::attempts)
-        .get("/attempts/ended", Viewer, "Attempts that ended, latest first", work::ended)
-        .post("/attempts/{id}/cancel", Operator, "Ends an attempt", work::cancel_attempt)
-        .get("/repairs", Viewer, "Repairs with the limits that hold", work::repairs)
-        .get("/repairs/{name}", Viewer, "One repair with the limits that hold", work::repair)
-        .get("/limits", Viewer, "Every limit: what holds, who owns it, what it may be", limits::list)
+        .post("/backlog/cancel", Operator, "Cancel the attempts of selected findings", work::cancel)
+        .post("/backlog/bump", Operator, "Change the priority of selected findings", work::bump)
+        .get("/backlog/{id}", Viewer, "Get a finding with its history", work::show)
+        .get("/attempts", Viewer, "List queued and running attempts", work::attempts)
+        .get("/attempts/ended", Viewer, "List finished attempts, newest first", work::ended)
+        .post("/attempts/{id}/cancel", Operator, "Cancel an attempt", work::cancel_attempt)
+        .get("/repairs", Viewer, "List repairs with their effective limits", work::repairs)
+        .get("/repairs/{name}", Viewer, "Get a repair with its effective limits", work::repair)
+        .get("/limits", Viewer, "List limits with their values, sources and ranges", limits::list)
         .put(
             "/limits/{name}",
             Operator,
-            "Sets a limit at run time, or gives it back to its file",
+            "Set or remove a run-time override of a limit",
             limits::set,
         )
-        .post("/brakes/approve", Operator, "Releases brakes until their cause is gone", brakes::approve)
+        .post("/brakes/approve", Operator, "Release circuit breakers until their cause clears", circuit_breakers::approve)
 }
 
-fn goals(routes: Routes) -> Routes {
+fn goals(routes: RouteTable) -> RouteTable {
     routes
-        .get("/goals", Viewer, "Goals and how they stand", goals::list)
-        .post("/goals/check", Viewer, "Checks a goal file's text", goals::check)
-        .post("/goals/evaluate", Operator, "Has goals evaluated at once", goals::evaluate)
-        // Checking a text prepares it; trying one runs whatever it asks for.
-        .post("/goals/diff", Operator, "An edited goal file against what runs; changes nothing", trial::diff)
-        .get("/goals/{name}", Viewer, "One goal with its query", goals::show)
-        .get("/goals/{name}/run", Viewer, "What a goal returns now", goals::run)
-        .get("/goals/{name}/explain", Viewer, "The engine's plan of a goal's query", trial::explain)
-        .get("/goals/{name}/history", Viewer, "Evaluations of a goal, latest first", trial::history)
-        .post("/goals/{name}/pause", Operator, "Holds a goal's repairs until a time", steering::pause)
-        .post("/goals/{name}/resume", Operator, "Ends a goal's pause", steering::resume)
-        .put("/goals/{name}/settings", Operator, "Sets values over a goal's file", steering::set)
+        .get("/goals", Viewer, "List goals and their states", goals::list)
+        .post("/goals/check", Viewer, "Check a goal file", goals::check)
+        .post("/goals/evaluate", Operator, "Evaluate goals immediately", goals::evaluate)
+        // A check only prepares the query, but a diff runs arbitrary SQL and so needs the operator
+        // role.
+        .post("/goals/diff", Operator, "Compare an edited goal with the running version; changes nothing", dry_run::diff)
+        .get("/goals/{name}", Viewer, "Get a goal with its query", goals::show)
+        .get("/goals/{name}/run", Viewer, "List a goal's current violations", goals::run)
+        .get("/goals/{name}/explain", Viewer, "Get the query plan of a goal", dry_run::explain)
+        .get("/goals/{name}/history", Viewer, "List a goal's evaluations, newest first", dry_run::history)
+        .post("/goals/{name}/pause", Operator, "Pause a goal's repairs temporarily", overrides::pause)
+        .post("/goals/{name}/resume", Operator, "Resume a paused goal", overrides::resume)
+        .put("/goals/{name}/settings", Operator, "Set or unset overrides of a goal file", overrides::set)
 }
 
-fn fleet(routes: Routes) -> Routes {
+fn fleet(routes: RouteTable) -> RouteTable {
     routes
-        .get("/fileservers", Viewer, "All fileservers", fileservers::list)
-        .post("/fileservers", Admin, "Adds a fileserver", fileservers::add)
-        .get("/fileservers/{name}", Viewer, "One fileserver", fileservers::show)
+        .get("/fileservers", Viewer, "List fileservers", fileservers::list)
+        .post("/fileservers", Admin, "Add a fileserver", fileservers::add)
+        .get("/fileservers/{name}", Viewer, "Get a fileserver", fileservers::show)
         .put(
             "/fileservers/{name}/intent",
             Operator,
-            "What is wanted of a fileserver",
+            "Set a fileserver's intent",
             fileservers::set_intent,
         )
-        .put("/fileservers/{name}/url", Admin, "Where a fileserver's agent is asked", fileservers::set_url)
-        .post("/fileservers/{name}/lost", Operator, "Says that a fileserver will never return", drains::lost)
+        .put("/fileservers/{name}/url", Admin, "Set the URL of a fileserver's agent", fileservers::set_url)
+        .post("/fileservers/{name}/lost", Operator, "Mark a fileserver as permanently lost", drains::lost)
         .post(
             "/fileservers/{name}/accept-empty",
             Operator,
-            "Says that an empty root is right",
+            "Confirm a disk replacement and rebuild its replicas",
             drains::accept_empty,
         )
-        .get("/drains", Viewer, "How far emptying fileservers is, and what is in the way", drains::list)
-        .post("/drains", Operator, "Empties fileservers, all or none", drains::begin)
-        .post("/stops", Operator, "Whether fileservers may be stopped; a yes is kept", stops::ask)
-        .post("/stops/release", Operator, "Gives the right to stop fileservers back", stops::release)
+        .get("/drains", Viewer, "List evacuations with progress and blockers", drains::list)
+        .post("/drains", Operator, "Evacuate fileservers, all or none", drains::begin)
+        .post("/stops", Operator, "Take a maintenance lease if the fileservers can be stopped safely", maintenance_leases::request)
+        .post("/stops/release", Operator, "Release maintenance leases", maintenance_leases::release)
 }
 
-fn repositories(routes: Routes) -> Routes {
+fn repositories(routes: RouteTable) -> RouteTable {
     routes
-        .get("/repositories", Viewer, "Repositories by name", repositories::list)
-        .get("/repositories/{name}", Viewer, "One repository with its copies", repositories::show)
+        .get("/repositories", Viewer, "List repositories by name", repositories::list)
+        .get("/repositories/{name}", Viewer, "Get a repository with its replicas", repositories::show)
         .get(
             "/repositories/{name}/pushes",
             Viewer,
-            "Its pushes, latest first, with how they ended",
-            past::pushes,
+            "List a repository's pushes, newest first",
+            history::pushes,
         )
-        .put("/repositories/{name}/wanted", Operator, "How many copies it wants", repositories::set_wanted)
-        .put("/repositories/{name}/name", Operator, "Gives it another name", removals::rename)
-        .put("/repositories/{name}/head", Operator, "Points HEAD at another branch", references::set_head)
+        .put("/repositories/{name}/wanted", Operator, "Set a repository's replication factor", repositories::set_replication_factor)
+        .put("/repositories/{name}/name", Operator, "Rename a repository", removals::rename)
+        .put("/repositories/{name}/head", Operator, "Point HEAD at another branch", refs::set_head)
         .post(
             "/repositories/{name}/references",
             Operator,
-            "Changes references by their old values",
-            references::change,
+            "Update refs by compare-and-swap",
+            refs::change,
         )
         .stream(
             "/repositories/{name}/populate",
             Operator,
-            "Populates an empty repository",
-            populating::populate,
+            "Populate an empty repository",
+            populate::populate,
         )
         .stream(
             "/repositories/{name}/compare",
             Viewer,
-            "Whether it holds just these references",
+            "Compare a repository with a ref list",
             compare::compare,
         )
-        .post("/repositories/{name}/scrub", Operator, "Scrubs all replicas now", repositories::scrub)
-        .post("/repositories/{name}/remove", Operator, "Removes it; it can be brought back", removals::remove)
-        .post("/repositories/{name}/undelete", Operator, "Brings a removed one back", removals::undelete)
-        .post("/repositories/{name}/adopt", Operator, "Makes what one copy has definitive", adoptions::adopt)
-        .post("/imports", Operator, "Plans an import: fileservers and grants", imports::plan)
+        .post("/repositories/{name}/scrub", Operator, "Scrub all replicas now", repositories::scrub)
+        .post("/repositories/{name}/remove", Operator, "Remove a repository; it can be restored", removals::remove)
+        .post("/repositories/{name}/undelete", Operator, "Restore a removed repository", removals::undelete)
+        .post("/repositories/{name}/adopt", Operator, "Make one replica authoritative", adopt::adopt)
+        .post("/imports", Operator, "Plan an import and get its grants", imports::plan)
         .post(
             "/imports/{id}/finish",
             Operator,
-            "Makes the repository once a quorum of copies is there",
+            "Finish an import once a quorum of replicas exists",
             imports::finish,
         )
         .post(
             "/imports/{id}/abandon",
             Operator,
-            "Forgets an import that will not be finished",
+            "Abandon an unfinished import",
             imports::abandon,
         )
 }
 
-fn parts_and_tokens(routes: Routes) -> Routes {
+fn components_and_tokens(routes: RouteTable) -> RouteTable {
     routes
-        .get("/parts", Viewer, "Who belongs to the fleet, with public keys", parts::list)
-        .post("/parts", Admin, "Adds a controller, worker or router", parts::add)
-        .post("/parts/{name}/withdraw", Admin, "Has nobody believe a part any more", parts::withdraw)
-        .get("/audit", Viewer, "Who changed what, and why, latest first", past::changes)
-        .get("/tokens", Admin, "Who may ask, without the tokens themselves", tokens::list)
-        .post("/tokens", Admin, "Makes a token, and tells it this once", tokens::create)
-        .post("/tokens/{name}/revoke", Admin, "Withdraws a token at once", tokens::revoke)
+        .get("/parts", Viewer, "List components with their public keys", components::list)
+        .post("/parts", Admin, "Add a controller, worker or router", components::add)
+        .post("/parts/{name}/withdraw", Admin, "Revoke a component", components::revoke)
+        .get("/audit", Viewer, "List the audit log, newest first", history::changes)
+        .get("/tokens", Admin, "List tokens, without their secrets", tokens::list)
+        .post("/tokens", Admin, "Create a token; the secret is returned only once", tokens::create)
+        .post("/tokens/{name}/revoke", Admin, "Revoke a token immediately", tokens::revoke)
 }

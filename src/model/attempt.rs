@@ -1,121 +1,123 @@
-//! Attempts: one numbered try of one plan, and the one function that moves it between states.
+//! Attempts and their state machine. An attempt is one numbered execution of a plan.
 //!
 //! ```text
-//! queued ─▶ running ─▶ succeeded     the step was done; not: the goal is met
-//!    │         ├─────▶ failed        may be tried again, after backoff
-//!    │         ├─────▶ cancelled     by a person, or its destination went silent
-//!    │         └─────▶ lost          the lease ran out; nobody knows
-//!    └───────────────▶ stale         the finding no longer held, or the plan was no longer true
+//! queued ─▶ running ─▶ succeeded     the step completed; the goal may still be unmet
+//!    │         ├─────▶ failed        may be retried after backoff
+//!    │         ├─────▶ cancelled     by an operator, or the destination went down
+//!    │         └─────▶ lost          the lease expired; the outcome is unknown
+//!    └───────────────▶ stale         the finding or the plan no longer applies
 //! ```
 
 use super::Millis;
-use super::finding::{Lane, Subject};
+use super::finding::{PriorityClass, Subject};
 use super::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use crate::words;
 use serde::{Deserialize, Serialize};
 
 words!(
-    /// Where an attempt stands.
+    /// State of an attempt.
     AttemptState, "attempt state" {
-        /// Admitted, nobody has it.
+        /// Admitted but not yet claimed.
         Queued = "queued",
-        /// A worker has it under a lease.
+        /// Claimed by a worker under a lease.
         Running = "running",
-        /// The step was done.
+        /// The step completed.
         Succeeded = "succeeded",
-        /// The step was not done; it may be tried again.
+        /// The step failed and may be retried.
         Failed = "failed",
-        /// Ended by a person, or for a more urgent one.
+        /// Cancelled by an operator or preempted by a more urgent attempt.
         Cancelled = "cancelled",
-        /// Its lease ran out.
+        /// The lease expired.
         Lost = "lost",
-        /// There was nothing to do any more.
+        /// The work was no longer needed.
         Stale = "stale",
     }
 );
 
 words!(
-    /// What happens to an attempt.
+    /// An event that changes the state of an attempt.
     AttemptEvent, "attempt event" {
-        /// A worker took it.
+        /// A worker claimed the attempt.
         Claim = "claim",
-        /// Its worker gives it back unfinished (shutdown).
-        HandBack = "hand-back",
-        /// Its step was done.
+        /// The worker returned the unfinished attempt to the queue during shutdown.
+        Requeue = "hand-back",
+        /// The step completed.
         Succeed = "succeed",
-        /// Its step was not done.
+        /// The step failed.
         Fail = "fail",
-        /// Somebody ended it.
+        /// The attempt was cancelled.
         Cancel = "cancel",
-        /// Its lease ran out.
-        Lose = "lose",
-        /// Its finding no longer holds, or its plan is no longer true.
-        GoStale = "go-stale",
+        /// The lease expired.
+        ExpireLease = "lose",
+        /// The finding or the plan no longer applies.
+        MarkStale = "go-stale",
     }
 );
 
 impl AttemptState {
-    /// Whether nothing can happen to it any more.
+    /// Returns whether the state is terminal.
     #[must_use]
     pub const fn is_final(self) -> bool {
         !matches!(self, Self::Queued | Self::Running)
     }
 
-    /// The state after an event, or `None` where the event cannot happen in this state.
+    /// Returns the state after `event`, or `None` if the transition is invalid.
     #[must_use]
-    pub const fn after(self, event: AttemptEvent) -> Option<Self> {
+    pub const fn transition(self, event: AttemptEvent) -> Option<Self> {
         Some(match (self, event) {
             (Self::Queued, AttemptEvent::Claim) => Self::Running,
-            (Self::Running, AttemptEvent::HandBack) => Self::Queued,
+            (Self::Running, AttemptEvent::Requeue) => Self::Queued,
             (Self::Running, AttemptEvent::Succeed) => Self::Succeeded,
             (Self::Running, AttemptEvent::Fail) => Self::Failed,
             (Self::Queued | Self::Running, AttemptEvent::Cancel) => Self::Cancelled,
-            (Self::Running, AttemptEvent::Lose) => Self::Lost,
-            (Self::Queued | Self::Running, AttemptEvent::GoStale) => Self::Stale,
+            (Self::Running, AttemptEvent::ExpireLease) => Self::Lost,
+            (Self::Queued | Self::Running, AttemptEvent::MarkStale) => Self::Stale,
             _ => return None,
         })
     }
 }
 
 words!(
-    /// The one safe action that a repair does. Later versions know more: a worker leaves
-    /// an attempt whose step it does not know in the queue.
+    /// The single safe action that a repair performs. Later versions may add steps, so a worker
+    /// leaves attempts with an unknown step in the queue.
     Step, "step" {
-        /// Bring an existing replica to the definitive references, objects included.
+        /// Update an existing replica to the authoritative refs, including their objects.
         Resync = "resync",
-        /// Make one more replica.
+        /// Create an additional replica.
         Replicate = "replicate",
-        /// Make one more replica, and mark the one that the finding is about leaving once it is there.
+        /// Create an additional replica, then mark the finding's replica as leaving.
         Move = "move",
-        /// Compare a replica with its disk.
+        /// Compare a replica's database record with its on-disk state.
         Verify = "verify",
         /// Check every object of a replica.
         Scrub = "scrub",
-        /// Pack a replica anew, with what makes reading it cheap.
+        /// Repack a replica and rebuild the indexes that speed up reads.
         Repack = "repack",
-        /// Finish or undo a copy or a removal that nobody works on any more.
+        /// Finish or roll back an abandoned copy or removal.
         Resume = "resume",
-        /// Take a replica away that is provably spare: set aside at its agent, never unlinked.
+        /// Quarantine a provably surplus replica. Never deletes data.
         Remove = "remove",
-        /// Unlink what was set aside, or what stands where nothing may.
+        /// Delete a quarantined or orphaned replica.
         Purge = "purge",
-        /// Decide a push whose router is gone.
-        Settle = "settle",
-        /// Run an operator's own program.
+        /// Recover an in-doubt push whose router is gone.
+        RecoverPush = "settle",
+        /// Run an operator-supplied program.
         Exec = "exec",
     }
 );
 
 impl Step {
-    /// Whether it takes something away: then its finding must be known to hold, not only not known to be over.
+    /// Returns whether the step removes data. Such a step requires positive confirmation that its
+    /// finding still applies.
     #[must_use]
-    pub const fn takes_away(self) -> bool {
+    pub const fn is_destructive(self) -> bool {
         matches!(self, Self::Remove | Self::Purge)
     }
 
-    /// Whether it brings a copy's bytes to its destination: they count there before they have arrived.
+    /// Returns whether the step transfers data to its destination. Those bytes count as used before
+    /// they arrive.
     #[must_use]
-    pub const fn brings_bytes(self) -> bool {
+    pub const fn transfers_data(self) -> bool {
         match self {
             Self::Resync | Self::Replicate | Self::Move => true,
             Self::Verify
@@ -124,96 +126,100 @@ impl Step {
             | Self::Resume
             | Self::Remove
             | Self::Purge
-            | Self::Settle
+            | Self::RecoverPush
             | Self::Exec => false,
         }
     }
 
-    /// Whether it may take hours and nobody waits for it: it never has all places of a worker. Only what yields: an attempt
-    /// that is queued has its repository already.
+    /// Returns whether the step is non-urgent and may take hours. Such steps never occupy all of a
+    /// worker's slots. Only preemptible steps qualify, because a queued attempt already reserves
+    /// its repository.
     #[must_use]
-    pub const fn can_wait(self) -> bool {
+    pub const fn is_background(self) -> bool {
         matches!(self, Self::Scrub | Self::Repack)
     }
 
-    /// Whether it begins a copy where none was: a row in state creating, to be forgotten where it fails.
+    /// Returns whether the step inserts a replica row in state `creating`, which is deleted on
+    /// failure.
     #[must_use]
-    pub const fn begins_copy(self) -> bool {
+    pub const fn creates_replica(self) -> bool {
         matches!(self, Self::Replicate | Self::Move)
     }
 }
 
-/// A repair made exact for one finding: no choice is left open.
+/// A fully specified repair for one finding.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Plan {
-    /// What is done.
+    /// The action to perform.
     pub step: Step,
-    /// The repository it is done to; only a program of an operator's own may have none.
+    /// The target repository. Only an operator-supplied program may have none.
     pub repository_id: Option<RepositoryId>,
-    /// The fileserver that is copied from.
+    /// The fileserver to copy from.
     pub source_id: Option<FileserverId>,
-    /// The fileserver that is changed or looked at; only a program of an operator's own may have none.
+    /// The fileserver to modify or inspect. Only an operator-supplied program may have none.
     pub destination_id: Option<FileserverId>,
-    /// Bytes that are expected to move.
+    /// Expected transfer size in bytes.
     pub bytes: i64,
-    /// Longest time without progress, and the base of the whole, in milliseconds.
+    /// Maximum time without progress, in milliseconds. Also the base of the overall deadline.
     pub deadline_ms: Millis,
-    /// Bytes per second of one copy; 0: unlimited.
+    /// Bandwidth limit of one copy. 0 means unlimited.
     pub bytes_per_second: i64,
-    /// Whether the repository's write lock is taken for it.
+    /// Whether the attempt takes the repository's write lock.
     pub write_lock: bool,
-    /// Which copy in quarantine is meant, by its path below the agent's root; none: the copy at its place.
+    /// Path of the quarantined replica, relative to the agent's root. `None` selects the replica at
+    /// its normal path.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
 }
 
-/// One attempt that is queued or running.
+/// A queued or running attempt.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Attempt {
-    /// Its number.
+    /// Attempt ID.
     pub id: AttemptId,
-    /// The finding it is for.
+    /// The finding being repaired.
     pub finding_id: FindingId,
-    /// That finding's goal.
+    /// The finding's goal.
     pub goal: String,
-    /// That finding's subject.
+    /// The finding's subject.
     pub subject: Subject,
-    /// The repair.
+    /// Repair name.
     pub repair: String,
-    /// Which try of this finding it is, from 1.
+    /// Attempt number within the finding, starting at 1.
     pub number: i32,
     /// Queued or running.
     pub state: AttemptState,
-    /// The lane it came from.
-    pub lane: Lane,
-    /// Higher is sooner.
+    /// The priority class from which the attempt was admitted.
+    pub priority_class: PriorityClass,
+    /// Higher values run first.
     pub priority: i32,
-    /// What is to be done.
+    /// The plan to execute.
     pub plan: Plan,
-    /// The repair epoch that its claim was given; 0 while queued.
+    /// The repair epoch assigned at claim time, or 0 while queued.
     pub epoch: i64,
-    /// The worker that has it.
+    /// The worker that holds the lease.
     pub worker: Option<String>,
-    /// Until when, by the database's clock.
+    /// Lease expiry by the database clock.
     pub lease_until: Option<Millis>,
-    /// When it was admitted.
+    /// Admission time.
     pub queued_at: Millis,
-    /// When it was claimed.
+    /// Claim time.
     pub started_at: Option<Millis>,
-    /// What its worker last said about it, for people.
+    /// The worker's latest progress message.
     pub progress: Option<String>,
 }
 
-/// How an attempt ended.
+/// The outcome of an attempt.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Ending {
-    /// The event that ended it.
+pub struct AttemptOutcome {
+    /// The event that ended the attempt.
     pub event: AttemptEvent,
-    /// What was seen, for people: git's own words where git spoke.
+    /// Human-readable result, including git's output if any.
     pub message: String,
-    /// Bytes that were moved.
+    /// Bytes transferred.
     pub bytes: i64,
-    /// Who is to blame, if known: a failure at the source makes the source be verified.
+    /// The fileserver that caused the failure, if known. A failure at the source triggers
+    /// verification of the source.
     pub blame: Option<FileserverId>,
 }
 
@@ -222,18 +228,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn final_states_have_no_way_out() {
+    fn final_states_have_no_transitions() {
         for state in AttemptState::ALL.iter().filter(|state| state.is_final()) {
             for event in AttemptEvent::ALL {
-                assert_eq!(state.after(*event), None, "{state} must not move on {event}");
+                assert_eq!(state.transition(*event), None, "{state} must not transition on {event}");
             }
         }
     }
 
     #[test]
-    fn only_queued_attempts_are_claimed_and_only_running_ones_are_lost() {
-        assert_eq!(AttemptState::Queued.after(AttemptEvent::Claim), Some(AttemptState::Running));
-        assert_eq!(AttemptState::Running.after(AttemptEvent::Claim), None);
-        assert_eq!(AttemptState::Queued.after(AttemptEvent::Lose), None);
+    fn claim_requires_queued_and_expiry_requires_running() {
+        assert_eq!(AttemptState::Queued.transition(AttemptEvent::Claim), Some(AttemptState::Running));
+        assert_eq!(AttemptState::Running.transition(AttemptEvent::Claim), None);
+        assert_eq!(AttemptState::Queued.transition(AttemptEvent::ExpireLease), None);
     }
 }

@@ -1,21 +1,20 @@
-//! The checksum of a repository's references, for comparing replicas.
+//! The checksum of a repository's refs, used to compare replicas.
 //!
-//! Every reference is one line; each line is hashed with BLAKE3 under the fleet's
-//! key, and the digests are added modulo 2^256. The sum does not depend on order,
-//! and a push changes it by subtracting old lines and adding new ones. A plain XOR
-//! would be linear and an unkeyed hash could be searched for collisions by a pusher,
-//! so neither is used; people are shown a hash of the sum ([`Checksum::shown`]),
-//! never the sum itself. Test vectors stand in `docs/reference/checksum.md`.
+//! Each ref is one line. Each line is hashed with BLAKE3 under the fleet's key, and the digests are
+//! added modulo 2^256. The sum is independent of order, and a push updates it by subtracting old
+//! lines and adding new ones. XOR is not used because it is linear, and the hash is keyed so that a
+//! client cannot search for collisions. Users see only a hash of the sum
+//! ([`Checksum::display_hash`]). Test vectors are in `docs/reference/checksum.md`.
 
 use super::fleet::ObjectFormat;
 use serde::{Deserialize, Serialize};
 
-/// The secret of a fleet under which lines are hashed, with the number that names it.
+/// The fleet's secret key for ref checksums, with its ID.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct ChecksumKey {
-    /// Names the key and the format; checksums of different ids are never compared.
+    /// Identifies the key and the format. Checksums with different IDs are never compared.
     pub id: i64,
-    /// 32 secret bytes, as base64 in files.
+    /// 32 secret bytes, serialized as base64.
     #[serde(with = "base64_bytes")]
     #[schema(value_type = String)]
     pub secret: [u8; 32],
@@ -27,10 +26,10 @@ impl std::fmt::Debug for ChecksumKey {
     }
 }
 
-/// A digest of all references of one copy, with the id of the key it was taken under.
+/// A digest of all refs of a replica, with the ID of the key used.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Serialize, Deserialize)]
 pub struct Checksum {
-    /// The key's id.
+    /// Key ID.
     pub key: i64,
     /// The sum, little-endian.
     #[serde(with = "base64_bytes")]
@@ -38,93 +37,93 @@ pub struct Checksum {
 }
 
 impl Checksum {
-    /// What people see: the first 16 bytes of a hash of the sum, in hexadecimal.
+    /// Returns the display form: the first 16 bytes of a hash of the sum, in hexadecimal.
     #[must_use]
-    pub fn shown(&self) -> String {
+    pub fn display_hash(&self) -> String {
         let digest = blake3::hash(&self.sum);
         digest.to_hex()[..32].to_owned()
     }
 
-    /// The checksum whose sum is these bytes, if there are 32.
+    /// Builds a checksum from a raw sum. Returns `None` unless it is 32 bytes long.
     #[must_use]
     pub fn from_bytes(key: i64, sum: &[u8]) -> Option<Self> {
         Some(Self { key, sum: sum.try_into().ok()? })
     }
 }
 
-/// What `HEAD` or a reference points at.
+/// The target of `HEAD` or a ref.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Target {
-    /// An object's name in hexadecimal.
+pub enum RefTarget {
+    /// An object ID in hexadecimal.
     #[serde(rename = "oid")]
     Object(String),
-    /// Another reference's full name.
+    /// The full name of another ref.
     #[serde(rename = "ref")]
     Symbolic(String),
 }
 
-/// Adds and subtracts lines.
+/// Computes a checksum incrementally by adding and removing refs.
 #[derive(Debug, Clone)]
-pub struct Summer {
+pub struct ChecksumBuilder {
     key: ChecksumKey,
     sum: [u64; 4],
 }
 
-impl Summer {
-    /// Begins a sum with the line that names the object format.
+impl ChecksumBuilder {
+    /// Starts a checksum with the object format line.
     #[must_use]
     pub fn new(key: &ChecksumKey, format: ObjectFormat) -> Self {
-        let mut summer = Self { key: key.clone(), sum: [0; 4] };
-        summer.add(&[b"objectformat ", format.as_str().as_bytes()]);
-        summer
+        let mut builder = Self { key: key.clone(), sum: [0; 4] };
+        builder.add(&[b"objectformat ", format.as_str().as_bytes()]);
+        builder
     }
 
-    /// Goes on from a checksum that was taken under the same key.
+    /// Resumes from an existing checksum. Returns `None` if it uses a different key.
     #[must_use]
     pub fn resume(key: &ChecksumKey, from: &Checksum) -> Option<Self> {
-        (from.key == key.id).then(|| Self { key: key.clone(), sum: words(&from.sum) })
+        (from.key == key.id).then(|| Self { key: key.clone(), sum: limbs(&from.sum) })
     }
 
-    /// Adds what `HEAD` points at.
-    pub fn add_head(&mut self, head: &Target) {
+    /// Adds the target of `HEAD`.
+    pub fn add_head(&mut self, head: &RefTarget) {
         match head {
-            Target::Symbolic(target) => self.add(&[b"HEAD ref:", target.as_bytes()]),
-            Target::Object(oid) => self.add(&[b"HEAD ", oid.as_bytes()]),
+            RefTarget::Symbolic(target) => self.add(&[b"HEAD ref:", target.as_bytes()]),
+            RefTarget::Object(oid) => self.add(&[b"HEAD ", oid.as_bytes()]),
         }
     }
 
-    /// Takes what `HEAD` pointed at out again.
-    pub fn remove_head(&mut self, head: &Target) {
+    /// Removes the target of `HEAD`.
+    pub fn remove_head(&mut self, head: &RefTarget) {
         let digest = match head {
-            Target::Symbolic(target) => self.digest(&[b"HEAD ref:", target.as_bytes()]),
-            Target::Object(oid) => self.digest(&[b"HEAD ", oid.as_bytes()]),
+            RefTarget::Symbolic(target) => self.digest(&[b"HEAD ref:", target.as_bytes()]),
+            RefTarget::Object(oid) => self.digest(&[b"HEAD ", oid.as_bytes()]),
         };
         self.sum = wrapping_sub(self.sum, digest);
     }
 
-    /// Adds one reference. Names are bytes: Git allows any but a few control characters.
-    pub fn add_reference(&mut self, name: &[u8], target: &Target) {
+    /// Adds a ref. Names are bytes because Git allows almost any byte in them.
+    pub fn add_ref(&mut self, name: &[u8], target: &RefTarget) {
         match target {
-            Target::Symbolic(to) => self.add(&[b"ref:", to.as_bytes(), b" ", name]),
-            Target::Object(oid) => self.add(&[oid.as_bytes(), b" ", name]),
+            RefTarget::Symbolic(to) => self.add(&[b"ref:", to.as_bytes(), b" ", name]),
+            RefTarget::Object(oid) => self.add(&[oid.as_bytes(), b" ", name]),
         }
     }
 
-    /// Takes one reference out again.
-    pub fn remove_reference(&mut self, name: &[u8], target: &Target) {
+    /// Removes a ref.
+    pub fn remove_ref(&mut self, name: &[u8], target: &RefTarget) {
         let digest = match target {
-            Target::Symbolic(to) => self.digest(&[b"ref:", to.as_bytes(), b" ", name]),
-            Target::Object(oid) => self.digest(&[oid.as_bytes(), b" ", name]),
+            RefTarget::Symbolic(to) => self.digest(&[b"ref:", to.as_bytes(), b" ", name]),
+            RefTarget::Object(oid) => self.digest(&[oid.as_bytes(), b" ", name]),
         };
         self.sum = wrapping_sub(self.sum, digest);
     }
 
-    /// The sum so far.
+    /// Returns the current checksum.
     #[must_use]
     pub fn finish(&self) -> Checksum {
         let mut sum = [0; 32];
-        for (chunk, word) in sum.chunks_exact_mut(8).zip(self.sum) {
-            chunk.copy_from_slice(&word.to_le_bytes());
+        for (chunk, limb) in sum.chunks_exact_mut(8).zip(self.sum) {
+            chunk.copy_from_slice(&limb.to_le_bytes());
         }
         Checksum { key: self.key.id, sum }
     }
@@ -138,18 +137,18 @@ impl Summer {
         for part in parts {
             hasher.update(part);
         }
-        words(hasher.finalize().as_bytes())
+        limbs(hasher.finalize().as_bytes())
     }
 }
 
-fn words(bytes: &[u8; 32]) -> [u64; 4] {
-    let mut words = [0; 4];
-    for (word, chunk) in words.iter_mut().zip(bytes.chunks_exact(8)) {
-        let mut eight = [0; 8];
-        eight.copy_from_slice(chunk);
-        *word = u64::from_le_bytes(eight);
+fn limbs(bytes: &[u8; 32]) -> [u64; 4] {
+    let mut limbs = [0; 4];
+    for (limb, chunk) in limbs.iter_mut().zip(bytes.chunks_exact(8)) {
+        let mut buffer = [0; 8];
+        buffer.copy_from_slice(chunk);
+        *limb = u64::from_le_bytes(buffer);
     }
-    words
+    limbs
 }
 
 fn wrapping_add(a: [u64; 4], b: [u64; 4]) -> [u64; 4] {
@@ -176,20 +175,20 @@ fn wrapping_sub(a: [u64; 4], b: [u64; 4]) -> [u64; 4] {
     out
 }
 
-/// 32 bytes as base64 text.
+/// Serializes 32 bytes as base64.
 mod base64_bytes {
     use base64::Engine as _;
     use base64::engine::general_purpose::STANDARD;
     use serde::{Deserialize as _, Deserializer, Serializer, de::Error as _};
 
-    pub fn serialize<S: Serializer>(bytes: &[u8; 32], to: S) -> Result<S::Ok, S::Error> {
-        to.serialize_str(&STANDARD.encode(bytes))
+    pub fn serialize<S: Serializer>(bytes: &[u8; 32], serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.serialize_str(&STANDARD.encode(bytes))
     }
 
-    pub fn deserialize<'de, D: Deserializer<'de>>(from: D) -> Result<[u8; 32], D::Error> {
-        let text = String::deserialize(from)?;
+    pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<[u8; 32], D::Error> {
+        let text = String::deserialize(deserializer)?;
         let bytes = STANDARD.decode(&text).map_err(D::Error::custom)?;
-        bytes.try_into().map_err(|_| D::Error::custom("32 bytes expected, as base64"))
+        bytes.try_into().map_err(|_| D::Error::custom("expected 32 bytes encoded as base64"))
     }
 }
 
@@ -202,17 +201,17 @@ mod tests {
         ChecksumKey { id: 1, secret: [7; 32] }
     }
 
-    fn object(byte: u8) -> Target {
-        Target::Object(format!("{byte:02x}").repeat(20))
+    fn object(byte: u8) -> RefTarget {
+        RefTarget::Object(format!("{byte:02x}").repeat(20))
     }
 
     proptest! {
         #[test]
-        fn the_order_of_references_does_not_matter(mut names in prop::collection::vec("refs/[a-z]{1,8}", 1..20), seed in 0u8..255) {
+        fn checksum_is_order_independent(mut names in prop::collection::vec("refs/[a-z]{1,8}", 1..20), seed in 0u8..255) {
             let sum = |names: &[String]| {
-                let mut summer = Summer::new(&key(), ObjectFormat::Sha1);
-                for name in names { summer.add_reference(name.as_bytes(), &object(seed)); }
-                summer.finish()
+                let mut builder = ChecksumBuilder::new(&key(), ObjectFormat::Sha1);
+                for name in names { builder.add_ref(name.as_bytes(), &object(seed)); }
+                builder.finish()
             };
             let one = sum(&names);
             names.reverse();
@@ -220,53 +219,53 @@ mod tests {
         }
 
         #[test]
-        fn taking_a_reference_out_undoes_adding_it(name in "refs/[a-z]{1,8}", seed in 0u8..255) {
-            let mut summer = Summer::new(&key(), ObjectFormat::Sha1);
-            let before = summer.finish();
-            summer.add_reference(name.as_bytes(), &object(seed));
-            prop_assert_ne!(before, summer.finish());
-            summer.remove_reference(name.as_bytes(), &object(seed));
-            prop_assert_eq!(before, summer.finish());
+        fn removing_ref_undoes_adding_it(name in "refs/[a-z]{1,8}", seed in 0u8..255) {
+            let mut builder = ChecksumBuilder::new(&key(), ObjectFormat::Sha1);
+            let before = builder.finish();
+            builder.add_ref(name.as_bytes(), &object(seed));
+            prop_assert_ne!(before, builder.finish());
+            builder.remove_ref(name.as_bytes(), &object(seed));
+            prop_assert_eq!(before, builder.finish());
         }
     }
 
-    // The published vectors, read from the page that publishes them.
-    const PAGE: &str = include_str!("../../docs/reference/checksum.md");
+    // The test vectors are read from the documentation.
+    const CHECKSUM_DOC: &str = include_str!("../../docs/reference/checksum.md");
 
     fn hex(bytes: &[u8]) -> String {
         bytes.iter().fold(String::new(), |text, byte| text + &format!("{byte:02x}"))
     }
 
-    fn target(text: &str) -> Target {
+    fn target(text: &str) -> RefTarget {
         text.strip_prefix("ref:")
-            .map_or_else(|| Target::Object(text.into()), |to| Target::Symbolic(to.into()))
+            .map_or_else(|| RefTarget::Object(text.into()), |to| RefTarget::Symbolic(to.into()))
     }
 
-    /// What the page says, and what is so: sum and the form that people see.
+    /// Returns the documented and the computed values, each as the sum and its display form.
     fn compare(vector: &str) -> ([String; 2], [String; 2]) {
         let secret = std::array::from_fn(|index| u8::try_from(index).unwrap());
         let key = ChecksumKey { id: 1, secret };
-        let (mut summer, mut said) = (None, [String::new(), String::new()]);
+        let (mut builder, mut documented) = (None, [String::new(), String::new()]);
         for line in vector.lines() {
             let (first, rest) = line.split_once(' ').unwrap();
             match first {
-                "objectformat" => summer = Some(Summer::new(&key, rest.parse::<ObjectFormat>().unwrap())),
-                "HEAD" => summer.as_mut().unwrap().add_head(&target(rest)),
-                "sum" => said[0] = rest.to_owned(),
-                "shown" => said[1] = rest.to_owned(),
-                to => summer.as_mut().unwrap().add_reference(rest.as_bytes(), &target(to)),
+                "objectformat" => builder = Some(ChecksumBuilder::new(&key, rest.parse::<ObjectFormat>().unwrap())),
+                "HEAD" => builder.as_mut().unwrap().add_head(&target(rest)),
+                "sum" => documented[0] = rest.to_owned(),
+                "shown" => documented[1] = rest.to_owned(),
+                to => builder.as_mut().unwrap().add_ref(rest.as_bytes(), &target(to)),
             }
         }
-        let checksum = summer.unwrap().finish();
-        (said, [hex(&checksum.sum), checksum.shown()])
+        let checksum = builder.unwrap().finish();
+        (documented, [hex(&checksum.sum), checksum.display_hash()])
     }
 
     #[test]
-    fn the_published_vectors_are_what_the_code_computes() {
+    fn matches_documented_test_vectors() {
         let vectors: Vec<_> =
-            PAGE.split("```vector\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
+            CHECKSUM_DOC.split("```vector\n").skip(1).filter_map(|rest| rest.split("```").next()).collect();
         assert_eq!(vectors.len(), 4);
-        let (said, so): (Vec<_>, Vec<_>) = vectors.into_iter().map(compare).unzip();
-        assert_eq!(said, so);
+        let (documented, computed): (Vec<_>, Vec<_>) = vectors.into_iter().map(compare).unzip();
+        assert_eq!(documented, computed);
     }
 }

@@ -1,21 +1,22 @@
-//! What an agent says of all that its disk holds, for comparing it with SQL and for rebuilding SQL from it.
+//! An agent's full listing of its replicas, used to compare with the database and to rebuild it.
 
 use super::Millis;
 use super::checksum::Checksum;
 use super::id::RepositoryId;
-use super::wire::Identity;
+use super::wire::ReplicaIdentity;
 use serde::{Deserialize, Serialize};
 
-/// The epochs that an agent has seen of one repository.
+/// The highest epochs that an agent has seen for a repository.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct EpochsAnswer {
+pub struct EpochsResponse {
     /// The highest repair epoch.
     pub repair: i64,
-    /// Pushes of this epoch or lower are refused.
+    /// Pushes with this epoch or a lower one are rejected.
     pub push: i64,
 }
 
-/// The latest removal or undelete of a repository. Stored next to each replica so that it survives database loss.
+/// The latest removal or undelete of a repository. Stored next to each replica so that it survives
+/// database loss.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RemovalMarker {
     /// False after an undelete.
@@ -26,37 +27,38 @@ pub struct RemovalMarker {
     pub version: i64,
 }
 
-/// One copy as it lies on a disk.
+/// The on-disk state of a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Held {
-    /// The repository.
+pub struct StoredReplica {
+    /// Repository ID.
     pub repository: RepositoryId,
-    /// What stands beside it; none: nothing that can be read.
-    pub identity: Option<Identity>,
-    /// The checksum of its references; none: they cannot be read.
+    /// The identity stored next to the replica, or `None` if it is missing or unreadable.
+    pub identity: Option<ReplicaIdentity>,
+    /// The ref checksum, or `None` if the refs are unreadable.
     pub checksum: Option<Checksum>,
-    /// What is wrong with it.
+    /// Description of any problem with the replica.
     pub problem: Option<String>,
     /// Bytes on disk, as last measured.
     pub bytes: i64,
-    /// The epochs that were seen of it.
-    pub epochs: EpochsAnswer,
+    /// The highest epochs seen for the repository.
+    pub epochs: EpochsResponse,
     /// The removal marker, if the repository was ever removed.
     pub removal: Option<RemovalMarker>,
 }
 
-/// A page of all copies, in the order of their repositories.
+/// One page of an agent's replicas, ordered by repository ID.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ContentsPage {
-    /// The start that it belongs to.
+    /// Start ID of the agent process that produced the page.
     pub start_id: String,
-    /// The copies.
-    pub held: Vec<Held>,
-    /// The page goes as far as this repository, whether or not it is there.
+    /// The replicas on this page.
+    #[serde(rename = "held")]
+    pub replicas: Vec<StoredReplica>,
+    /// The last repository ID that the page covers, whether or not a replica of it exists.
     pub through: RepositoryId,
-    /// Whether more follow.
+    /// Whether more pages follow.
     pub more: bool,
-    /// The highest number of a repository that ever stood on this disk, also of those set aside: none up to it is
-    /// given again.
+    /// The highest repository ID ever stored on this disk, including quarantined replicas. IDs up
+    /// to it are never reused.
     pub highest: RepositoryId,
 }

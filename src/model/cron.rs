@@ -1,12 +1,12 @@
-//! Reads schedules, and says why a text is none: the field, what was given there, and what may be.
+//! Parses cron schedules. Errors name the field, the given value and the allowed values.
 
-use super::amount::counted;
+use super::humanize::format_count;
 use std::str::FromStr as _;
 
-/// The weekdays by name; to this reader the first is 1.
+/// Weekday names. The `cron` crate numbers them from 1.
 const DAYS: &[&str] = &["sun", "mon", "tue", "wed", "thu", "fri", "sat"];
 
-/// The fields in their order: name, least and most, and the names that may stand for numbers.
+/// The fields in order: name, minimum, maximum and symbolic values.
 const FIELDS: [(&str, u32, u32, &[&str]); 6] = [
     ("seconds", 0, 59, &[]),
     ("minutes", 0, 59, &[]),
@@ -16,8 +16,8 @@ const FIELDS: [(&str, u32, u32, &[&str]); 6] = [
     ("weekdays", 1, 7, DAYS),
 ];
 
-/// Words that people write, and the schedules that they mean.
-const WORDS: [(&str, &str); 5] = [
+/// Common aliases and their equivalent schedules.
+const ALIASES: [(&str, &str); 5] = [
     ("hourly", "0 0 * * * *"),
     ("daily", "0 0 0 * * *"),
     ("weekly", "0 0 0 * * SUN"),
@@ -25,35 +25,36 @@ const WORDS: [(&str, &str); 5] = [
     ("yearly", "0 0 0 1 1 *"),
 ];
 
-/// Reads cron with seconds, and with weekdays by name: 1 is Sunday to this reader, and Monday in a crontab.
+/// Parses a cron expression with a seconds field. Weekdays must be names, because 1 is Sunday to
+/// the `cron` crate but Monday in a crontab.
 ///
 /// # Errors
-/// Why it is none.
-pub fn read(text: &str) -> Result<cron::Schedule, String> {
-    let schedule = cron::Schedule::from_str(text).map_err(|error| why(text, &error))?;
+/// Returns a message that explains why the expression is invalid.
+pub fn parse(text: &str) -> Result<cron::Schedule, String> {
+    let schedule = cron::Schedule::from_str(text).map_err(|error| explain_error(text, &error))?;
     let weekdays = text.split_whitespace().nth(5).unwrap_or_default();
-    // What stands behind a slash is a step, and means the same everywhere.
+    // The number after a slash is a step, which is unambiguous.
     let mut days = weekdays.split(',').filter_map(|part| part.split('/').next());
     if days.any(|day| day.contains(|c: char| c.is_ascii_digit())) {
-        let here = by_name(text).map_or_else(String::new, |named| format!("; here they were `{named}`"));
+        let hint = with_named_weekdays(text).map_or_else(String::new, |named| format!("; the equivalent here is `{named}`"));
         return Err(format!(
-            "weekdays are written SUN to SAT: in numbers they mean other days elsewhere{here}"
+            "weekdays must be SUN to SAT: numbers differ between cron implementations{hint}"
         ));
     }
     Ok(schedule)
 }
 
-/// Reads a schedule that is in force already: weekdays in numbers go on as the days that they were.
+/// Parses a schedule that is already in use. Numeric weekdays keep their previous meaning.
 ///
 /// # Errors
-/// Why it is none.
-pub fn read_kept(text: &str) -> Result<cron::Schedule, String> {
-    by_name(text).map_or_else(|| read(text), |named| read(&named))
+/// Returns a message that explains why the expression is invalid.
+pub fn parse_stored(text: &str) -> Result<cron::Schedule, String> {
+    with_named_weekdays(text).map_or_else(|| parse(text), |named| parse(&named))
 }
 
-/// The same schedule with its weekdays by name, where it has them in numbers.
+/// Rewrites numeric weekdays as names. Returns `None` if there are none or the schedule is invalid.
 #[must_use]
-pub fn by_name(text: &str) -> Option<String> {
+pub fn with_named_weekdays(text: &str) -> Option<String> {
     let given = cron::Schedule::from_str(text).ok()?;
     let mut fields: Vec<_> = text.split_whitespace().collect();
     let weekdays = fields.get_mut(5)?;
@@ -67,7 +68,7 @@ pub fn by_name(text: &str) -> Option<String> {
     is_same.then_some(text)
 }
 
-/// `2-6/2` is `MON-FRI/2`.
+/// Converts `2-6/2` to `MON-FRI/2`.
 fn days_by_name(part: &str) -> Option<String> {
     let name = |day: &str| match day.parse::<usize>() {
         Ok(number) => DAYS.get(number.checked_sub(1)?).map(|name| name.to_uppercase()),
@@ -76,65 +77,66 @@ fn days_by_name(part: &str) -> Option<String> {
     let (days, step) = part.split_once('/').map_or((part, None), |(days, step)| (days, Some(step)));
     let named = days.split('-').map(name).collect::<Option<Vec<_>>>()?.join("-");
     Some(match step {
-        // From one day on: a step has no other way to say so by name.
+        // A step from a single named day needs an explicit range.
         Some(step) if days.parse::<usize>().is_ok() => format!("{named}-SAT/{step}"),
         Some(step) => format!("{named}/{step}"),
         None => named,
     })
 }
 
-/// Why a text that the reader of schedules refused is none.
-fn why(text: &str, error: &cron::error::Error) -> String {
+/// Explains why the `cron` crate rejected `text`.
+fn explain_error(text: &str, error: &cron::error::Error) -> String {
     if text.starts_with(['"', '\'', '`']) {
-        return "it is written without quotes".to_owned();
+        return "remove the quotes".to_owned();
     }
     let fields: Vec<_> = text.split_whitespace().collect();
     match *fields.as_slice() {
-        [word] => WORDS
+        [word] => ALIASES
             .iter()
             .find(|(name, _)| word.trim_start_matches('@').eq_ignore_ascii_case(name))
-            .map_or_else(|| six(1), |(name, meant)| format!("{name} is written `{meant}`")),
-        [_, _, _, _, _] => "five fields lack the seconds, which come first".to_owned(),
+            .map_or_else(|| field_count_error(1), |(name, expression)| format!("write {name} as `{expression}`")),
+        [_, _, _, _, _] => "found five fields; add the seconds field at the start".to_owned(),
         [_, _, _, _, _, _] | [_, _, _, _, _, _, _] => fields
             .iter()
             .zip(FIELDS)
-            .find_map(|(given, field)| wrong(given, field))
+            .find_map(|(given, field)| field_error(given, field))
             .unwrap_or_else(|| last_line(error)),
-        _ => six(fields.len()),
+        _ => field_count_error(fields.len()),
     }
 }
 
-fn six(fields: usize) -> String {
+fn field_count_error(fields: usize) -> String {
     let all = FIELDS.map(|(name, ..)| name).join(", ");
     format!(
-        "it has {}, and there are six: {all}; every five minutes is `0 */5 * * * *`",
-        counted(fields, "field")
+        "found {}, expected six: {all}; every five minutes is `0 */5 * * * *`",
+        format_count(fields, "field")
     )
 }
 
-/// What is wrong with one field, if it is the numbers or names in it.
-fn wrong(given: &str, (field, min, max, names): (&str, u32, u32, &[&str])) -> Option<String> {
-    let is_right = |part: &str| {
+/// Returns an error message if the field contains an invalid number or name.
+fn field_error(given: &str, (field, min, max, names): (&str, u32, u32, &[&str])) -> Option<String> {
+    let is_valid = |part: &str| {
         if let Ok(number) = part.parse::<u32>() {
             return (min..=max).contains(&number);
         }
         let short = part.get(..3).unwrap_or(part).to_ascii_lowercase();
         matches!(part, "" | "*" | "?") || names.contains(&short.as_str())
     };
-    // What stands behind a slash is a step, and may be anything that the reader takes.
+    // The number after a slash is a step, which the parser validates.
     let bounds = given.split(',').filter_map(|part| part.split('/').next());
-    let refused = bounds.flat_map(|part| part.split('-')).find(|one| !is_right(one))?;
+    let invalid = bounds.flat_map(|part| part.split('-')).find(|value| !is_valid(value))?;
     if field == "weekdays" {
-        return Some(format!("{field} are written SUN to SAT, and \"{refused}\" was given"));
+        return Some(format!("{field} must be SUN to SAT, got \"{invalid}\""));
     }
-    let or = match (names.first(), names.last()) {
-        (Some(first), Some(last)) => format!(", or names, {first} to {last}"),
+    let alternatives = match (names.first(), names.last()) {
+        (Some(first), Some(last)) => format!(" or {first} to {last}"),
         _ => String::new(),
     };
-    Some(format!("{field} are {min} to {max}{or}, and \"{refused}\" was given"))
+    Some(format!("{field} must be {min} to {max}{alternatives}, got \"{invalid}\""))
 }
 
-/// The sentence alone: above it stand the text once more and a mark below it, which do not survive being put in a line.
+/// Returns the message alone. The preceding lines repeat the input with a caret, which does not
+/// work on a single line.
 fn last_line(error: &cron::error::Error) -> String {
     error.to_string().lines().map(str::trim).rfind(|line| !line.is_empty()).unwrap_or_default().to_owned()
 }
@@ -144,47 +146,46 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_wrong_schedule_is_told_with_the_field_what_was_given_and_what_may_be() {
-        for (text, said) in [
-            ("0 15 25 * * *", "hours are 0 to 23, and \"25\" was given"),
-            ("0 60 2 * * *", "minutes are 0 to 59, and \"60\" was given"),
-            ("0 0 0 0 * *", "days are 1 to 31, and \"0\" was given"),
-            ("0 0 0 * 13 *", "months are 1 to 12, or names, jan to dec, and \"13\" was given"),
-            ("0 0 0 * * mno", "weekdays are written SUN to SAT, and \"mno\" was given"),
-            ("0 0 0 * * 0", "weekdays are written SUN to SAT, and \"0\" was given"),
-            ("0 0 1-24 * * *", "hours are 0 to 23, and \"24\" was given"),
-            ("daily", "daily is written `0 0 0 * * *`"),
-            ("*/5 * * * *", "five fields lack the seconds, which come first"),
-            ("\"0 0 3 * * *\"", "it is written without quotes"),
+    fn errors_name_field_value_and_range() {
+        for (text, message) in [
+            ("0 15 25 * * *", "hours must be 0 to 23, got \"25\""),
+            ("0 60 2 * * *", "minutes must be 0 to 59, got \"60\""),
+            ("0 0 0 0 * *", "days must be 1 to 31, got \"0\""),
+            ("0 0 0 * 13 *", "months must be 1 to 12 or jan to dec, got \"13\""),
+            ("0 0 0 * * mno", "weekdays must be SUN to SAT, got \"mno\""),
+            ("0 0 0 * * 0", "weekdays must be SUN to SAT, got \"0\""),
+            ("0 0 1-24 * * *", "hours must be 0 to 23, got \"24\""),
+            ("daily", "write daily as `0 0 0 * * *`"),
+            ("*/5 * * * *", "found five fields; add the seconds field at the start"),
+            ("\"0 0 3 * * *\"", "remove the quotes"),
         ] {
-            assert_eq!(read(text).unwrap_err(), said, "{text}");
+            assert_eq!(parse(text).unwrap_err(), message, "{text}");
         }
-        let six = "and there are six: seconds, minutes, hours, days, months, weekdays; every five minutes is \
-                   `0 */5 * * * *`";
-        assert_eq!(read("5m").unwrap_err(), format!("it has 1 field, {six}"));
-        assert_eq!(read("* *").unwrap_err(), format!("it has 2 fields, {six}"));
-        for (_, meant) in WORDS {
-            assert!(read(meant).is_ok(), "{meant}");
+        let suffix = "expected six: seconds, minutes, hours, days, months, weekdays; every five minutes is `0 */5 * * * *`";
+        assert_eq!(parse("5m").unwrap_err(), format!("found 1 field, {suffix}"));
+        assert_eq!(parse("* *").unwrap_err(), format!("found 2 fields, {suffix}"));
+        for (_, expression) in ALIASES {
+            assert!(parse(expression).is_ok(), "{expression}");
         }
     }
 
     #[test]
-    fn weekdays_in_numbers_are_refused() {
+    fn rejects_numeric_weekdays() {
         for days in ["1", "1-5", "Mon,3", "2-6/2", "7 2099"] {
-            let said = read(&format!("0 0 3 * * {days}")).unwrap_err();
-            assert!(said.starts_with("weekdays are written SUN to SAT: in numbers"), "{days}: {said}");
+            let message = parse(&format!("0 0 3 * * {days}")).unwrap_err();
+            assert!(message.starts_with("weekdays must be SUN to SAT: numbers differ"), "{days}: {message}");
         }
-        assert!(read("0 0 3 * * 1-5").unwrap_err().ends_with("; here they were `0 0 3 * * SUN-THU`"));
-        for good in
+        assert!(parse("0 0 3 * * 1-5").unwrap_err().ends_with("; the equivalent here is `0 0 3 * * SUN-THU`"));
+        for valid in
             ["0 0 0 1 1 *", "0 0 3 * * ?", "0 0 3 * * Mon-Fri", "0 0 3 * * SUN,SAT 2099", "0 0 3 * * */2"]
         {
-            assert!(read(good).is_ok(), "{good}");
-            assert_eq!(by_name(good), None, "{good}");
+            assert!(parse(valid).is_ok(), "{valid}");
+            assert_eq!(with_named_weekdays(valid), None, "{valid}");
         }
     }
 
     #[test]
-    fn weekdays_in_numbers_that_are_in_force_go_on_as_the_days_that_they_were() {
+    fn stored_numeric_weekdays_keep_their_meaning() {
         for (days, named) in [
             ("1", "SUN"),
             ("1-5", "SUN-THU"),
@@ -194,10 +195,10 @@ mod tests {
             ("7 2099", "SAT 2099"),
         ] {
             let text = format!("0 0 3 * * {days}");
-            assert_eq!(by_name(&text), Some(format!("0 0 3 * * {named}")));
-            assert!(read_kept(&text).is_ok(), "{days}");
+            assert_eq!(with_named_weekdays(&text), Some(format!("0 0 3 * * {named}")));
+            assert!(parse_stored(&text).is_ok(), "{days}");
         }
-        assert!(read_kept("0 0 3 * * 0").is_err() && read_kept("0 0 3 * *").is_err());
-        assert!(read_kept("0 0 3 * * SUN").is_ok());
+        assert!(parse_stored("0 0 3 * * 0").is_err() && parse_stored("0 0 3 * *").is_err());
+        assert!(parse_stored("0 0 3 * * SUN").is_ok());
     }
 }

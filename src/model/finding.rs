@@ -1,13 +1,14 @@
-//! Findings: one exception to one goal about one subject, and why its repair waits.
+//! Findings and deferrals. A finding is one subject's violation of one goal, and a deferral
+//! explains why its repair is waiting.
 
 use super::Millis;
-use super::amount::{counted, show_both};
+use super::humanize::{format_count, format_size_pair};
 use super::goal::SubjectKind;
 use super::id::{EvaluationId, FileserverId, FindingId, RepositoryId};
 use crate::words;
 use serde::{Deserialize, Serialize};
 
-/// What a finding is about.
+/// The object that a finding refers to.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(rename_all = "lowercase")]
 pub enum Subject {
@@ -17,12 +18,12 @@ pub enum Subject {
     Replica(RepositoryId, FileserverId),
     /// A fileserver.
     Fileserver(FileserverId),
-    /// A plain text.
+    /// A free-form key.
     Key(String),
 }
 
 impl Subject {
-    /// The repository concerned, if one is.
+    /// Returns the subject's repository, if any.
     #[must_use]
     pub const fn repository(&self) -> Option<RepositoryId> {
         match self {
@@ -31,7 +32,7 @@ impl Subject {
         }
     }
 
-    /// The fileserver concerned, if one is.
+    /// Returns the subject's fileserver, if any.
     #[must_use]
     pub const fn fileserver(&self) -> Option<FileserverId> {
         match self {
@@ -40,16 +41,17 @@ impl Subject {
         }
     }
 
-    /// What one attempt at a time works on: a replica's whole repository, else the subject itself.
+    /// Returns the unit on which only one attempt may run at a time: the repository for a replica,
+    /// otherwise the subject itself.
     #[must_use]
-    pub fn at_once(&self) -> Self {
+    pub fn exclusion_key(&self) -> Self {
         match self {
             Self::Replica(id, _) => Self::Repository(*id),
             other => other.clone(),
         }
     }
 
-    /// The kind of subject.
+    /// Returns the kind of subject.
     #[must_use]
     pub const fn kind(&self) -> SubjectKind {
         match self {
@@ -60,7 +62,7 @@ impl Subject {
         }
     }
 
-    /// Reads the text that [`Display`](std::fmt::Display) writes, as kept in `findings.subject`.
+    /// Parses the [`Display`](std::fmt::Display) form, as stored in `findings.subject`.
     #[must_use]
     pub fn parse(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(':')?;
@@ -77,7 +79,7 @@ impl Subject {
     }
 }
 
-/// `repository:12`, `replica:12:3`, `fileserver:3`, `key:…`: unique within a goal.
+/// Formats as `repository:12`, `replica:12:3`, `fileserver:3` or `key:…`. Unique within a goal.
 impl std::fmt::Display for Subject {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
@@ -89,229 +91,235 @@ impl std::fmt::Display for Subject {
     }
 }
 
-/// What is to be done where a goal returns a subject twice.
-pub const ONCE: &str = "return each subject once, by GROUP BY, DISTINCT or EXISTS";
+/// Hint for a goal that returns the same subject twice.
+pub const DUPLICATE_SUBJECT_HINT: &str = "return each subject once, using GROUP BY, DISTINCT or EXISTS";
 
-/// One row that a goal's query returned, checked against the column contract.
+/// One row returned by a goal's query, validated against the column contract.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Exception {
-    /// What it is about.
+pub struct Violation {
+    /// The subject that violates the goal.
     pub subject: Subject,
-    /// 0 to 999, higher is sooner.
+    /// 0 to 999. Higher values run first.
     pub priority: i32,
-    /// A short text for people.
+    /// Short human-readable explanation.
     pub reason: Option<String>,
-    /// Columns `source_id`, `destination_id`, `bytes`, `path` where the goal gave them, for the plan.
-    pub hints: Hints,
-    /// Every other column, for people.
+    /// Planning hints from the optional columns `source_id`, `destination_id`, `bytes` and `path`.
+    pub hints: PlanHints,
+    /// All other columns, for display.
     #[schema(value_type = Object)]
     pub evidence: serde_json::Map<String, serde_json::Value>,
 }
 
-/// What a goal may say about the plan of a finding's repair.
+/// Optional hints from a goal for planning a finding's repair.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Hints {
+pub struct PlanHints {
     /// The fileserver to copy from.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub source_id: Option<FileserverId>,
     /// The fileserver to copy to.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub destination_id: Option<FileserverId>,
-    /// Bytes that the repair will move.
+    /// Bytes that the repair will transfer.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bytes: Option<i64>,
-    /// The copy in quarantine that is meant, by its path.
+    /// Path of the quarantined replica.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub path: Option<String>,
 }
 
 words!(
-    /// What an open finding's repair is doing.
+    /// Repair state of an open finding.
     FindingState, "finding state" {
-        /// Not yet: backing off, or its last attempt awaits the next evaluation.
+        /// Backing off, or waiting for the next evaluation after an attempt.
         Waiting = "waiting",
         /// May start as soon as limits allow.
         Ready = "ready",
         /// An attempt is queued or running.
         Running = "running",
-        /// A brake or a pause holds it.
-        Held = "held",
-        /// A person is needed.
+        /// Blocked by a circuit breaker or a pause.
+        Blocked = "held",
+        /// Needs operator intervention.
         Stuck = "stuck",
     }
 );
 
-/// One open finding.
+/// An open finding.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Finding {
-    /// Its number.
+    /// Finding ID.
     pub id: FindingId,
-    /// The goal that is not met.
+    /// The violated goal.
     pub goal: String,
-    /// What it is about.
+    /// The subject that violates the goal.
     pub subject: Subject,
-    /// The remedy; none: it is only listed.
+    /// Repair name, or `None` if the finding is only reported.
     pub repair: Option<String>,
-    /// The lane it waits in.
-    pub lane: Lane,
-    /// 0 to 999, higher is sooner.
+    /// The priority class in which the finding is queued.
+    pub priority_class: PriorityClass,
+    /// 0 to 999. Higher values run first.
     pub priority: i32,
-    /// A short text for people.
+    /// Short human-readable explanation.
     pub reason: Option<String>,
-    /// What the goal said about the plan.
-    pub hints: Hints,
-    /// Every other column of its row.
+    /// Planning hints from the goal.
+    pub hints: PlanHints,
+    /// All other columns of the row.
     pub evidence: serde_json::Map<String, serde_json::Value>,
-    /// When it was first returned.
+    /// When the goal first returned the subject.
     pub opened_at: Millis,
-    /// The evaluation that first returned it.
+    /// The evaluation that opened the finding.
     pub opened_evaluation: EvaluationId,
-    /// What its repair is doing.
+    /// Repair state.
     pub state: FindingState,
-    /// Why it waits.
+    /// Why the repair is waiting.
     pub deferral: Option<Deferral>,
-    /// Attempts that ended in failure since it opened; waiting and pauses use none up.
+    /// Failed attempts since the finding opened. Deferrals and pauses do not count.
     pub tries: i32,
-    /// Attempts that succeeded and after which it was returned again, with no more copies than before.
+    /// Successful attempts after which the finding persisted and the replica count had not grown.
     pub ineffective: i32,
-    /// Before this moment nothing starts.
+    /// Earliest start time of the next attempt.
     pub next_at: Millis,
 }
 
-/// Where a finding waits its turn. A lane that is at its limit is passed over, so that
-/// one busy fileserver never hides the findings of the others.
+/// The queue in which a finding waits. A class at its limit is skipped, so one busy fileserver
+/// cannot starve findings on the others.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Lane {
-    /// Last copies: no limit of other repairs can fill it.
-    Last,
-    /// Findings about no one fileserver.
+pub enum PriorityClass {
+    /// Repositories down to their last replica. Other repairs cannot use up this class's limits.
+    LastReplica,
+    /// Findings not tied to a single fileserver.
     Common,
     /// Findings about one fileserver, or caused by its loss.
     Fileserver(FileserverId),
 }
 
-impl Lane {
-    /// How SQL keeps it: −1 last copies, 0 common, else the fileserver's number.
+impl PriorityClass {
+    /// Returns the database encoding: −1 for last replicas, 0 for common, otherwise the fileserver
+    /// ID.
     #[must_use]
     pub const fn to_sql(self) -> i64 {
         match self {
-            Self::Last => -1,
+            Self::LastReplica => -1,
             Self::Common => 0,
             Self::Fileserver(id) => id.0,
         }
     }
 
-    /// The reverse of [`Lane::to_sql`].
+    /// The inverse of [`PriorityClass::to_sql`].
     #[must_use]
-    pub const fn from_sql(number: i64) -> Self {
-        match number {
-            -1 => Self::Last,
+    pub const fn from_sql(value: i64) -> Self {
+        match value {
+            -1 => Self::LastReplica,
             0 => Self::Common,
             id => Self::Fileserver(FileserverId(id)),
         }
     }
 }
 
-/// Why a finding's repair does not start now. Shown to people word for word.
+/// Why a finding's repair cannot start yet. Shown to operators verbatim.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(tag = "why", rename_all = "snake_case")]
 pub enum Deferral {
-    /// Another attempt works on this repository.
+    /// Another attempt is running on this repository.
     RepositoryBusy,
-    /// Another attempt works on this fileserver or key.
+    /// Another attempt is running on this fileserver or key.
     SubjectBusy,
-    /// The repair has as many attempts in flight, or started in this minute, as it may.
+    /// The repair has reached its concurrency limit or its limit on starts per minute.
     RepairAtLimit {
-        /// The repair.
+        /// Repair name.
         repair: String,
-        /// Its limit.
+        /// The limit that was reached.
         limit: u32,
-        /// Whether it is the one on starts a minute.
+        /// Whether the limit is on starts per minute.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         per_minute: bool,
     },
-    /// A fileserver takes part in as many attempts as it may.
+    /// A fileserver has reached its limit on concurrent attempts.
     FileserverAtLimit {
-        /// Its name.
+        /// Fileserver name.
         fileserver: String,
-        /// Its limit.
+        /// The limit that was reached.
         limit: u32,
     },
-    /// A rack takes part in as many attempts as it may.
+    /// A rack has reached its limit on concurrent attempts.
     RackAtLimit {
-        /// Its name.
+        /// Rack name.
         rack: String,
-        /// Its limit.
+        /// The limit that was reached.
         limit: u32,
     },
-    /// The fleet has as many attempts in flight, or started in this minute, as it may.
+    /// The fleet has reached its concurrency limit or its limit on starts per minute.
     FleetAtLimit {
-        /// The limit.
+        /// The limit that was reached.
         limit: u32,
     },
-    /// It backs off after an attempt, or that attempt awaits the next evaluation.
+    /// Backing off after an attempt, or waiting for the next evaluation.
     CoolingDown {
-        /// Until when; `None`: until the next evaluation.
+        /// End of the backoff, or `None` to wait for the next evaluation.
         until: Option<Millis>,
     },
-    /// The step would leave too few replicas for a push to stand.
+    /// The step would leave too few replicas for a write quorum.
     QuorumAtRisk,
-    /// The step would leave fewer verified copies than are wanted.
-    CopyNeeded {
-        /// Other countable copies that hold the definitive checksum, were verified, and answer.
+    /// The step would leave fewer verified replicas than the replication factor.
+    #[serde(rename = "copy_needed")]
+    ReplicaNeeded {
+        /// Other countable replicas that are verified, reachable and have the authoritative
+        /// checksum.
         others: u32,
-        /// How many are wanted.
-        wanted: u32,
+        /// The replication factor.
+        replication_factor: u32,
     },
-    /// No replica that can be reached has the definitive checksum.
+    /// No reachable replica has the authoritative checksum.
     NoSource,
-    /// No fileserver may take the copy.
+    /// No fileserver is eligible for the new replica.
     NoDestination {
-        /// Candidates left out, counted by cause, for example `("in a rack that has a copy", 3)`.
+        /// Number of excluded candidates by cause.
         causes: Vec<(String, u32)>,
     },
-    /// Fileservers would take the copy if they had room.
+    /// The eligible fileservers lack free space.
     NotEnoughSpace {
         /// Bytes needed.
         needed: i64,
-        /// Bytes that the best candidate can take.
+        /// Bytes available on the best candidate.
         placeable: i64,
     },
-    /// A person holds it.
+    /// Paused by an operator.
     Paused {
-        /// Who.
+        /// Operator name.
         by: String,
-        /// Until when.
+        /// When the pause expires.
         until: Option<Millis>,
-        /// Why.
+        /// Reason for the pause.
         reason: String,
     },
-    /// A brake holds it.
-    Braked {
-        /// The brake's name.
+    /// Blocked by a circuit breaker.
+    #[serde(rename = "braked")]
+    BreakerTripped {
+        /// Circuit breaker name.
         name: String,
     },
-    /// The fileserver that it is about does not answer.
-    FileserverAway {
-        /// Its name.
+    /// The finding's fileserver is unreachable.
+    #[serde(rename = "fileserver_away")]
+    FileserverDown {
+        /// Fileserver name.
         fileserver: String,
     },
-    /// A person is needed.
+    /// Needs operator intervention.
     Stuck {
-        /// Why.
+        /// Why the finding is stuck.
         reason: String,
     },
-    /// Another goal undoes what its repair does; a person is needed.
+    /// Another goal reverts this repair. Needs operator intervention.
     Undone {
         /// The other goal.
         by: String,
     },
-    /// Its goal asks for several evaluations in a row that return it.
-    Ripening {
-        /// How many.
+    /// The goal requires the finding to appear in several consecutive evaluations.
+    #[serde(rename = "ripening")]
+    AwaitingConfirmation {
+        /// Number of evaluations required.
         evaluations: i64,
-        /// Which finished evaluation of its goal is the last of them.
+        /// Sequence number of the goal's completed evaluation that ends the wait.
         until: i64,
     },
 }
@@ -319,54 +327,54 @@ pub enum Deferral {
 impl std::fmt::Display for Deferral {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
-            Self::RepositoryBusy => f.write_str("another attempt works on this repository"),
-            Self::SubjectBusy => f.write_str("another attempt works on this subject"),
+            Self::RepositoryBusy => f.write_str("another attempt is running on this repository"),
+            Self::SubjectBusy => f.write_str("another attempt is running on this subject"),
             Self::RepairAtLimit { repair, limit, per_minute: false } => {
-                write!(f, "repair {repair} is at its limit of {}", counted(*limit, "attempt"))
+                write!(f, "repair {repair} is at its limit of {}", format_count(*limit, "attempt"))
             }
             Self::RepairAtLimit { repair, limit, per_minute: true } => {
-                write!(f, "repair {repair} is at its limit of {} a minute", counted(*limit, "start"))
+                write!(f, "repair {repair} is at its limit of {} a minute", format_count(*limit, "start"))
             }
             Self::FileserverAtLimit { fileserver, limit } => {
-                write!(f, "fileserver {fileserver} is at its limit of {}", counted(*limit, "attempt"))
+                write!(f, "fileserver {fileserver} is at its limit of {}", format_count(*limit, "attempt"))
             }
             Self::RackAtLimit { rack, limit } => {
-                write!(f, "rack {rack} is at its limit of {}", counted(*limit, "attempt"))
+                write!(f, "rack {rack} is at its limit of {}", format_count(*limit, "attempt"))
             }
             Self::FleetAtLimit { limit } => {
-                write!(f, "the fleet is at its limit of {}", counted(*limit, "attempt"))
+                write!(f, "the fleet is at its limit of {}", format_count(*limit, "attempt"))
             }
             Self::CoolingDown { until: Some(_) } => f.write_str("backing off after an attempt"),
             Self::CoolingDown { until: None } => {
-                f.write_str("its attempt is done; the next evaluation judges")
+                f.write_str("attempt finished; waiting for the next evaluation")
             }
-            Self::QuorumAtRisk => f.write_str("the step would leave too few replicas for a push to stand"),
-            Self::CopyNeeded { others, wanted } => {
+            Self::QuorumAtRisk => f.write_str("the step would leave too few replicas for a write quorum"),
+            Self::ReplicaNeeded { others, replication_factor: wanted } => {
                 let are = if *others == 1 { "other is" } else { "others are" };
-                write!(f, "the copy is needed: {others} {are} known to be good, {wanted} are wanted")
+                write!(f, "the replica is needed: {others} {are} known to be healthy, the replication factor is {wanted}")
             }
-            Self::NoSource => f.write_str("no replica that can be reached has the definitive checksum"),
+            Self::NoSource => f.write_str("no reachable replica has the authoritative checksum"),
             Self::NoDestination { causes } => {
-                f.write_str("no fileserver may take the copy")?;
+                f.write_str("no fileserver is eligible for the replica")?;
                 for (i, (cause, count)) in causes.iter().enumerate() {
                     write!(f, "{}{count} {cause}", if i == 0 { ": " } else { ", " })?;
                 }
                 Ok(())
             }
             Self::NotEnoughSpace { needed, placeable } => {
-                let (needed, placeable) = show_both(*needed, *placeable);
-                write!(f, "needs {needed}, {placeable} can be placed")
+                let (needed, placeable) = format_size_pair(*needed, *placeable);
+                write!(f, "needs {needed}, only {placeable} available")
             }
             Self::Paused { by, reason, .. } => write!(f, "paused by {by}: {reason}"),
-            Self::Braked { name } => write!(f, "held by the brake {name}"),
-            Self::FileserverAway { fileserver } => write!(f, "fileserver {fileserver} does not answer"),
+            Self::BreakerTripped { name } => write!(f, "blocked by circuit breaker {name}"),
+            Self::FileserverDown { fileserver } => write!(f, "fileserver {fileserver} is unreachable"),
             Self::Stuck { reason } => write!(f, "stuck: {reason}"),
             Self::Undone { by } => {
-                write!(f, "stuck: goal {by} undoes what its repair does, and it undoes that again")
+                write!(f, "stuck: this repair and goal {by} keep reverting each other")
             }
-            Self::Ripening { evaluations, until } => write!(
+            Self::AwaitingConfirmation { evaluations, until } => write!(
                 f,
-                "must be returned by {evaluations} evaluations in a row, up to its goal's evaluation {until}"
+                "must appear in {evaluations} consecutive evaluations, until evaluation {until} of its goal"
             ),
         }
     }

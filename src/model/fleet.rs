@@ -1,4 +1,4 @@
-//! Racks, fileservers, repositories and replicas, as SQL remembers them.
+//! Database records of racks, fileservers, repositories and replicas.
 
 use super::Millis;
 use super::checksum::Checksum;
@@ -7,13 +7,14 @@ use crate::words;
 use serde::{Deserialize, Serialize};
 
 words!(
-    /// What the operator wants of a fileserver. Written by people only.
+    /// The desired state of a fileserver. Set only by operators.
     Intent, "intent" {
-        /// Takes new replicas, reads and pushes.
+        /// Accepts new replicas, reads and pushes.
         Serve = "serve",
-        /// Nothing new: no placement, no new long read; what it holds stays and counts.
+        /// Accepts no new replicas or long reads. Existing replicas remain and still count.
         Quiesce = "quiesce",
-        /// Quiesce, and its replicas no longer count: copies are made elsewhere, then these go.
+        /// Like quiesce, but the replicas no longer count. They are re-replicated elsewhere and
+        /// then removed.
         Evacuate = "evacuate",
         /// Leave the fleet.
         Retire = "retire",
@@ -21,33 +22,33 @@ words!(
 );
 
 words!(
-    /// What was last seen of a fileserver. Written by observation only.
+    /// The observed state of a fileserver. Set only by heartbeats.
     Health, "health" {
-        /// Its last status arrived.
+        /// The last status request succeeded.
         Online = "online",
-        /// One status was missed; it is asked every second.
+        /// One status request failed. The fileserver is polled every second.
         Suspect = "suspect",
-        /// Three were missed.
+        /// Three status requests failed.
         Offline = "offline",
     }
 );
 
 words!(
-    /// What a replica may do.
+    /// Lifecycle state of a replica.
     ReplicaState, "replica state" {
-        /// Its row exists, its copy is being made; it never reads, votes or counts.
+        /// Being copied. Does not serve reads, vote or count towards the replication factor.
         Creating = "creating",
-        /// Reads, takes pushes, votes and counts.
+        /// Serves reads, accepts pushes, votes and counts towards the replication factor.
         Live = "live",
-        /// Reads, takes pushes and votes, but no longer counts.
+        /// Serves reads, accepts pushes and votes, but no longer counts.
         Leaving = "leaving",
-        /// On its way out; it votes no more.
+        /// Being removed. No longer votes.
         Removing = "removing",
     }
 );
 
 words!(
-    /// The hash that a repository's objects are named by.
+    /// The hash algorithm of a repository's object IDs.
     ObjectFormat, "object format" {
         /// 20 bytes; Git's default.
         Sha1 = "sha1",
@@ -56,21 +57,22 @@ words!(
     }
 );
 
-/// Longest name of a repository, in bytes.
-pub const LONGEST_NAME: usize = 512;
+/// Maximum length of a repository name in bytes.
+pub const MAX_REPOSITORY_NAME_LEN: usize = 512;
 
-/// Whether a repository may be called so: what could be taken for a path, a number or a place is no name.
+/// Returns whether `name` is a valid repository name. Rejects names that could be mistaken for a
+/// file path, an ID or a location.
 #[must_use]
 pub fn is_repository_name(name: &str) -> bool {
     !name.is_empty()
-        && name.len() <= LONGEST_NAME
+        && name.len() <= MAX_REPOSITORY_NAME_LEN
         && name.split('/').all(|part| !part.is_empty() && part != "." && part != "..")
         && !name.chars().any(|c| c.is_control() || c == '@')
         && name.parse::<i64>().is_err()
 }
 
 impl ObjectFormat {
-    /// Length of an object's name in hexadecimal digits.
+    /// Returns the length of an object ID in hexadecimal digits.
     #[must_use]
     pub const fn hex_len(self) -> usize {
         match self {
@@ -80,122 +82,123 @@ impl ObjectFormat {
     }
 }
 
-/// The fewest replicas that must agree for a push to stand: ⌊seats/2⌋ + 1.
+/// Returns the write quorum for a voter count `n`: ⌊n/2⌋ + 1.
 #[must_use]
-pub const fn quorum(seats: u32) -> u32 {
-    seats / 2 + 1
+pub const fn quorum(voter_count: u32) -> u32 {
+    voter_count / 2 + 1
 }
 
-/// One fileserver, as SQL remembers it.
+/// The database record of a fileserver.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Fileserver {
-    /// Its number.
+    /// Fileserver ID.
     pub id: FileserverId,
-    /// Its name, unique in the fleet.
+    /// Name, unique in the fleet.
     pub name: String,
-    /// Number of the rack it stands in.
+    /// Rack ID.
     pub rack_id: RackId,
-    /// Name of that rack.
+    /// Rack name.
     pub rack: String,
-    /// Base URL of its agent, without a slash at the end.
+    /// Base URL of the agent, without a trailing slash.
     pub url: String,
-    /// What the operator wants of it.
+    /// The state requested by the operator.
     pub intent: Intent,
-    /// What was last seen of it.
+    /// The last observed state.
     pub health: Health,
-    /// Since when `health` is what it is.
+    /// When `health` last changed.
     pub health_since: Millis,
-    /// Time spent offline, accumulated: flapping does not reset the grace.
+    /// Accumulated offline time, so that flapping does not reset the grace period.
     pub offline_ms: Millis,
-    /// Whether its live replicas count towards what is wanted.
-    pub counts: bool,
-    /// Since when its root is known to be another than the one that held its replicas.
+    /// Whether its live replicas count towards the replication factor.
+    pub counts_for_replication: bool,
+    /// When its root directory was found to differ from the one that stored its replicas.
     pub empty_since: Option<Millis>,
-    /// The agent's start whose inventory was compared last.
+    /// Start ID of the agent process whose inventory was last compared.
     pub compared_start_id: Option<String>,
-    /// The agent's present start.
+    /// Start ID of the current agent process.
     pub start_id: Option<String>,
-    /// The identity of the agent's root directory, made when the root was first set up.
+    /// ID of the agent's root directory, generated when the directory was initialized.
     pub root_id: Option<String>,
-    /// Where that directory is on its machine, as the agent says; for people.
+    /// Path of the root directory as reported by the agent. For display only.
     pub root: Option<String>,
     /// Bytes that the agent may use; 0 before the first status.
     pub capacity: i64,
-    /// Bytes used of that.
+    /// Bytes of `capacity` in use.
     pub disk_used: i64,
-    /// Bytes that new copies may still take.
+    /// Bytes available for new replicas.
     pub disk_free: i64,
     /// Load average over one minute, in thousandths.
     pub load: i64,
-    /// Git processes that run there now.
+    /// Number of running git processes.
     pub processes: i64,
-    /// Reads that have run there for over a minute.
+    /// Number of reads running for more than a minute.
     pub long_reads: i64,
-    /// Share of new replicas it is offered, in hundredths; 100 is ordinary.
+    /// Placement weight in percent. 100 is normal.
     pub weight: i64,
     /// Version of the agent.
     pub agent_version: Option<String>,
-    /// Version of the git it runs.
+    /// Version of the agent's git.
     pub git_version: Option<String>,
     /// Highest inventory generation that was compared.
     pub inventory_generation: i64,
-    /// When its last status arrived.
+    /// When the last status was received.
     pub seen_at: Option<Millis>,
 }
 
-/// One repository, as SQL remembers it.
+/// The database record of a repository.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Repository {
-    /// Its number.
+    /// Repository ID.
     pub id: RepositoryId,
-    /// The name that people use.
+    /// User-visible name.
     pub name: String,
-    /// The hash its objects are named by.
+    /// Hash algorithm of its object IDs.
     pub object_format: ObjectFormat,
-    /// Bytes of one copy, as last measured.
+    /// Size of one replica in bytes, as last measured.
     pub bytes: i64,
-    /// How many countable replicas it ought to have.
-    pub wanted: u32,
-    /// How many replicas share in a push's verdict.
-    pub seats: u32,
-    /// Counts the pushes that stand; 1 after creation.
+    /// The replication factor: the desired number of countable replicas.
+    pub replication_factor: u32,
+    /// The voter count, from which the write quorum is computed.
+    pub voter_count: u32,
+    /// Incremented by each committed push. Starts at 1.
     pub version: i64,
-    /// The definitive checksum: what its replicas ought to have.
+    /// The authoritative checksum, which every replica should match.
     pub checksum: Option<Checksum>,
-    /// Highest epoch given to a push.
+    /// Highest epoch assigned to a push.
     pub push_epoch: i64,
-    /// Highest epoch given to a repair.
+    /// Highest epoch assigned to a repair.
     pub repair_epoch: i64,
-    /// Until when pushes are refused.
+    /// Pushes are rejected until this time.
     pub write_lock_until: Option<Millis>,
-    /// When it was removed.
+    /// When the repository was removed.
     pub removed_at: Option<Millis>,
 }
 
-/// One copy of one repository on one fileserver, as SQL remembers it.
+/// The database record of a replica: one repository on one fileserver.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct Replica {
-    /// The repository.
+    /// Repository ID.
     pub repository_id: RepositoryId,
-    /// The fileserver.
+    /// Fileserver ID.
     pub fileserver_id: FileserverId,
-    /// What it may do.
+    /// Lifecycle state.
     pub state: ReplicaState,
-    /// The version it was last known to have.
+    /// Last known version.
     pub version: Option<i64>,
-    /// Its checksum when last taken; `None`: not known, or known to be damaged.
+    /// Last computed checksum, or `None` if it is unknown or the replica is corrupt.
     pub checksum: Option<Checksum>,
-    /// Whether that is the definitive one.
+    /// Whether `checksum` matches the authoritative checksum.
     pub in_sync: bool,
-    /// Since when it is not.
+    /// When the replica went out of sync.
     pub out_of_sync_since: Option<Millis>,
     /// Bytes on disk.
     pub bytes: i64,
-    /// When it was last compared with its disk; none: never, or it was seen to be bad since.
+    /// Time of the last verification. `None` if it was never verified or has since been found
+    /// faulty.
     pub verified_at: Option<Millis>,
-    /// What git found wrong with its objects; the copy is made anew, and has no checksum until then.
-    pub damage: Option<String>,
-    /// In state creating: where it is copied from, so that it goes on from there.
+    /// Corruption reported by git. The replica has no checksum until it is rebuilt.
+    pub corruption: Option<String>,
+    /// In state `creating`, the source fileserver from which an interrupted copy resumes.
     pub copied_from: Option<FileserverId>,
 }
 

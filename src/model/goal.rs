@@ -1,23 +1,23 @@
-//! What is remembered of a goal between evaluations.
+//! Goal state that persists between evaluations.
 
 use super::Millis;
 use crate::words;
 use serde::{Deserialize, Serialize};
 
 words!(
-    /// What the last evaluation of a goal said.
+    /// Result of a goal's latest evaluation.
     GoalState, "goal state" {
-        /// It found no row.
+        /// The query returned no rows.
         Met = "met",
-        /// It found rows.
+        /// The query returned rows.
         Unmet = "unmet",
-        /// It did not finish, or was never run.
+        /// The evaluation did not finish or has never run.
         Unknown = "unknown",
     }
 );
 
 words!(
-    /// What a goal's rows are about.
+    /// The kind of subject that a goal returns.
     SubjectKind, "subject" {
         /// A repository: `repository_id`.
         Repository = "repository",
@@ -25,91 +25,93 @@ words!(
         Replica = "replica",
         /// A fileserver: `fileserver_id`.
         Fileserver = "fileserver",
-        /// A plain text: `key`.
+        /// A free-form key: `key`.
         Key = "key",
     }
 );
 
 words!(
-    /// Whether a goal's findings are repaired or only listed.
-    Mode, "mode" {
-        /// Findings become attempts.
+    /// Whether a goal's findings are repaired or only reported.
+    GoalMode, "mode" {
+        /// Findings are repaired.
         Repair = "repair",
-        /// Findings are listed, nothing starts.
+        /// Findings are reported but not repaired.
         Observe = "observe",
     }
 );
 
 words!(
-    /// How much a goal matters to people and alerts.
+    /// Importance of a goal for operators and alerts.
     Severity, "severity" {
-        /// Tidiness.
+        /// Housekeeping.
         Low = "low",
-        /// Ordinary.
+        /// Normal importance.
         Normal = "normal",
-        /// Somebody is woken.
+        /// Pages an operator.
         High = "high",
     }
 );
 
-/// One row of `goal_states`: the last word of one goal.
+/// A row of `goal_states`: the latest result of one goal.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 pub struct GoalStatus {
-    /// The goal's name.
+    /// Goal name.
     pub goal: String,
     /// Met, unmet or unknown.
     pub state: GoalState,
-    /// Exceptions that the last evaluation that finished returned, whether or not all are kept as findings.
+    /// Violations returned by the last completed evaluation, including those not stored as
+    /// findings.
     pub findings: i64,
-    /// Whether there may be more than that: counting them all took too long.
-    pub at_least: bool,
-    /// When the last evaluation began.
+    /// Whether `findings` is a lower bound because counting timed out.
+    pub is_lower_bound: bool,
+    /// Start time of the last evaluation.
     pub evaluated_at: Option<Millis>,
-    /// When the last evaluation that finished began.
+    /// Start time of the last completed evaluation.
     pub finished_at: Option<Millis>,
-    /// How long the last evaluation took.
-    pub took_ms: Option<Millis>,
-    /// Why it is unknown.
+    /// Duration of the last evaluation.
+    pub duration_ms: Option<Millis>,
+    /// Why the state is unknown.
     pub error: Option<String>,
-    /// Evaluations in a row that did not finish.
+    /// Consecutive evaluations that did not finish.
     pub failures: i64,
-    /// Why the file on disk is not the one that runs: the message of its error.
+    /// The error that prevents the file on disk from being used.
     pub file_error: Option<String>,
-    /// Digest of the text that runs.
+    /// Digest of the active definition.
     pub digest: Option<String>,
-    /// Digest of the text that was last evaluated to its end.
-    pub ended: Option<String>,
-    /// Digest of the text on disk, where it never came to an end and the version before it runs in its place.
-    pub gave_way: Option<String>,
-    /// Since when it does.
-    pub gave_way_at: Option<Millis>,
+    /// Digest of the definition that last completed an evaluation.
+    pub completed_digest: Option<String>,
+    /// Digest of the definition on disk, if it never completed an evaluation and the previous
+    /// version runs instead.
+    pub rolled_back_digest: Option<String>,
+    /// When the fallback to the previous version began.
+    pub rolled_back_at: Option<Millis>,
 }
 
 impl GoalStatus {
-    /// Of a goal that was never evaluated.
+    /// Returns the status of a goal that was never evaluated.
     #[must_use]
     pub fn new(goal: &str) -> Self {
         Self {
             goal: goal.to_owned(),
             state: GoalState::Unknown,
             findings: 0,
-            at_least: false,
+            is_lower_bound: false,
             evaluated_at: None,
             finished_at: None,
-            took_ms: None,
+            duration_ms: None,
             error: None,
             failures: 0,
             file_error: None,
             digest: None,
-            ended: None,
-            gave_way: None,
-            gave_way_at: None,
+            completed_digest: None,
+            rolled_back_digest: None,
+            rolled_back_at: None,
         }
     }
 
-    /// Of a goal whose file is no good, and of which nothing is known yet.
+    /// Returns the status of a new goal whose file is invalid.
     #[must_use]
-    pub fn unread(goal: &str, error: &str) -> Self {
+    pub fn invalid_file(goal: &str, error: &str) -> Self {
         Self { file_error: Some(error.to_owned()), ..Self::new(goal) }
     }
 }

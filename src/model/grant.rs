@@ -1,8 +1,8 @@
-//! Grants: what one part may ask of one agent, signed with the key of the part that asks.
+//! Grants: signed authorizations for one component's request to one agent.
 //!
-//! A grant names the fleet, the part, the action, the repository, both ends of a copy,
-//! an epoch and an expiry. An agent knows the public keys of all parts and what each
-//! role may do; it takes addresses from grants alone, never from outside.
+//! A grant names the fleet, the signing component, the action, the repository, both endpoints of a
+//! copy, an epoch and an expiry. An agent knows every component's public key and the actions
+//! allowed for each role. It takes peer addresses only from grants.
 
 use super::Millis;
 use super::id::RepositoryId;
@@ -13,45 +13,45 @@ use ed25519_dalek::{Signature, Signer as _, SigningKey, VerifyingKey};
 use serde::{Deserialize, Serialize};
 
 words!(
-    /// What a part is.
+    /// The role of a component.
     Role, "role" {
-        /// Evaluates, dispatches, observes.
+        /// Evaluates goals, dispatches repairs and monitors agents.
         Controller = "controller",
-        /// Repairs.
+        /// Executes repairs.
         Worker = "worker",
-        /// Takes Git clients' requests.
+        /// Serves Git clients.
         Router = "router",
-        /// Keeps replicas on a fileserver.
+        /// Stores replicas on a fileserver.
         Agent = "agent",
     }
 );
 
 words!(
-    /// What is asked of an agent.
+    /// The class of operation requested from an agent.
     Action, "action" {
-        /// Status, inventory.
+        /// Read status and inventory.
         Observe = "observe",
-        /// New keys of parts, limits.
+        /// Update trusted keys and limits.
         Configure = "configure",
-        /// References, objects and files of a repository, to read or to copy from here.
+        /// Read a repository's refs, objects and files, for a client or as a copy source.
         Read = "read",
-        /// Checksum, verification.
+        /// Compute checksums and verify replicas.
         Verify = "verify",
-        /// Change a copy from a source: resync, first copy, quarantine.
+        /// Modify a replica: resync, initial copy or quarantine.
         Repair = "repair",
-        /// Make a repository from what a client streams.
+        /// Create a repository from a client's stream.
         Import = "import",
-        /// Take a push: objects, a prepared change of references, its end.
+        /// Take part in a push: receive objects, then prepare and finish the ref update.
         Push = "push",
-        /// Fence a push whose router is gone, and bring a copy to where the others are.
-        Settle = "settle",
+        /// Fence an in-doubt push and catch a replica up with the others.
+        RecoverPush = "settle",
     }
 );
 
 impl Role {
-    /// Whether a part of this role may ask for this.
+    /// Returns whether this role is allowed to request `action`.
     #[must_use]
-    pub const fn may(self, action: Action) -> bool {
+    pub const fn allows(self, action: Action) -> bool {
         match self {
             Self::Controller => matches!(
                 action,
@@ -61,18 +61,18 @@ impl Role {
                     | Action::Import
                     | Action::Read
                     | Action::Push
-                    | Action::Settle
+                    | Action::RecoverPush
             ),
             Self::Worker => {
                 matches!(
                     action,
-                    Action::Read | Action::Verify | Action::Repair | Action::Observe | Action::Settle
+                    Action::Read | Action::Verify | Action::Repair | Action::Observe | Action::RecoverPush
                 )
             }
             Self::Router => {
                 matches!(
                     action,
-                    Action::Read | Action::Observe | Action::Push | Action::Settle | Action::Import
+                    Action::Read | Action::Observe | Action::Push | Action::RecoverPush | Action::Import
                 )
             }
             Self::Agent => false,
@@ -80,55 +80,56 @@ impl Role {
     }
 }
 
-/// One end of a copy.
+/// The source or destination of a copy.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct End {
-    /// The fileserver's name.
+pub struct Endpoint {
+    /// Fileserver name.
     pub name: String,
     /// Base URL of its agent.
     pub url: String,
 }
 
-/// What is asked, by whom, until when.
+/// A time-limited authorization for a request to an agent.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Grant {
-    /// The fleet; an agent of another one refuses.
+    /// Fleet ID. Agents of other fleets reject the grant.
     pub fleet: String,
-    /// Id of the part that asks and signs.
-    pub part: String,
-    /// What is asked.
+    /// ID of the requesting component, which signs the grant.
+    #[serde(rename = "part")]
+    pub component: String,
+    /// The authorized action.
     pub action: Action,
-    /// The repository; none for questions about the fileserver itself.
+    /// The repository, or `None` for requests about the fileserver itself.
     pub repository: Option<RepositoryId>,
-    /// The fileserver that is asked, or that copies to itself.
-    pub destination: End,
-    /// The fileserver that it may read from.
-    pub source: Option<End>,
-    /// The repair epoch, or for a push the push epoch; reads carry none.
+    /// The fileserver that receives the request or the copied data.
+    pub destination: Endpoint,
+    /// The fileserver that the destination may read from.
+    pub source: Option<Endpoint>,
+    /// The repair epoch, or the push epoch for a push. Reads have none.
     pub epoch: Option<i64>,
-    /// Nothing new starts under it after this moment.
+    /// No new operation may start after this time.
     pub expires_at: Millis,
 }
 
-/// The header that carries a grant.
+/// The HTTP header that carries a grant.
 pub const GRANT_HEADER: &str = "trued-grant";
 
-/// Why a grant was not accepted.
+/// Why a grant was rejected.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum GrantError {
-    /// It is not of the form `payload.signature`.
-    #[error("grant is not readable")]
+    /// The text is not of the form `payload.signature`.
+    #[error("malformed grant")]
     Malformed,
-    /// The part is not known, or was withdrawn.
-    #[error("part {0} is not known here")]
-    UnknownPart(String),
-    /// It was not signed by that part's key.
-    #[error("grant is not signed by the part it names")]
+    /// The component is unknown or was revoked.
+    #[error("unknown component {0}")]
+    UnknownComponent(String),
+    /// The signature does not match the component's key.
+    #[error("grant signature does not match the named component")]
     BadSignature,
 }
 
 impl Grant {
-    /// The header's text: payload and signature in URL-safe base64, joined by a dot.
+    /// Returns the header value: payload and signature in URL-safe base64, joined by a dot.
     #[must_use]
     pub fn sign(&self, key: &SigningKey) -> String {
         let payload = URL_SAFE_NO_PAD.encode(serde_json::to_vec(self).unwrap_or_default());
@@ -136,38 +137,38 @@ impl Grant {
         format!("{payload}.{signature}")
     }
 
-    /// Reads a header and checks its signature against the key that `key_of` knows for the
-    /// part it names. Fleet, role, repository, epoch and expiry are the caller's to check.
+    /// Parses a header value and verifies its signature with the named component's key. The caller
+    /// must check fleet, role, repository, epoch and expiry.
     ///
     /// # Errors
-    /// When it cannot be read, names an unknown part, or the signature is not that part's.
-    pub fn open(text: &str, key_of: impl FnOnce(&str) -> Option<VerifyingKey>) -> Result<Self, GrantError> {
+    /// Fails if the grant is malformed, the component is unknown or the signature is invalid.
+    pub fn verify(text: &str, lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>) -> Result<Self, GrantError> {
         let (payload, signature) = text.split_once('.').ok_or(GrantError::Malformed)?;
         let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| GrantError::Malformed)?;
         let grant: Self = serde_json::from_slice(&bytes).map_err(|_| GrantError::Malformed)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| GrantError::Malformed)?;
         let signature = Signature::from_slice(&signature).map_err(|_| GrantError::Malformed)?;
-        let key = key_of(&grant.part).ok_or_else(|| GrantError::UnknownPart(grant.part.clone()))?;
+        let key = lookup_key(&grant.component).ok_or_else(|| GrantError::UnknownComponent(grant.component.clone()))?;
         key.verify_strict(payload.as_bytes(), &signature).map_err(|_| GrantError::BadSignature)?;
         Ok(grant)
     }
 }
 
-/// One part of the fleet as others know it: no secret in it.
+/// The public identity of a fleet component. Contains no secrets.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Part {
-    /// Its id, unique for ever; an agent's is its fileserver's name.
+pub struct Component {
+    /// ID, never reused. An agent's ID is its fileserver's name.
     pub id: String,
-    /// Its name.
+    /// Component name.
     pub name: String,
-    /// What it is.
+    /// Component role.
     pub role: Role,
-    /// Its public key, 32 bytes as base64.
+    /// Public key: 32 bytes in base64.
     pub public_key: String,
 }
 
-impl Part {
-    /// The key that its grants are checked with, if the text is one.
+impl Component {
+    /// Returns the key that verifies this component's grants, or `None` if it is malformed.
     #[must_use]
     pub fn key(&self) -> Option<VerifyingKey> {
         let bytes = base64::engine::general_purpose::STANDARD.decode(&self.public_key).ok()?;
@@ -175,25 +176,27 @@ impl Part {
     }
 }
 
-/// The file with which a part starts: who it is, its own secret, and whom it may believe.
+/// A component's credentials file: its identity, its secret key and the components it trusts.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(deny_unknown_fields)]
-pub struct Enrolment {
-    /// The fleet's id.
+pub struct Credentials {
+    /// Fleet ID.
     pub fleet: String,
-    /// The part itself.
-    pub part: Part,
-    /// Its secret key, 32 bytes as base64.
+    /// The component's own identity.
+    #[serde(rename = "part")]
+    pub component: Component,
+    /// Secret key: 32 bytes in base64.
     pub secret_key: String,
-    /// The other parts with their roles and keys.
-    pub parts: Vec<Part>,
-    /// The fleet's checksum key; agents need it, others do not.
+    /// The other components, with their roles and public keys.
+    #[serde(rename = "parts")]
+    pub components: Vec<Component>,
+    /// The fleet's checksum key. Only agents need it.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub checksum_key: Option<super::checksum::ChecksumKey>,
 }
 
-impl Enrolment {
-    /// The key to sign with, if the text is one.
+impl Credentials {
+    /// Returns the signing key, or `None` if it is malformed.
     #[must_use]
     pub fn signing_key(&self) -> Option<SigningKey> {
         let bytes = base64::engine::general_purpose::STANDARD.decode(&self.secret_key).ok()?;
@@ -201,36 +204,36 @@ impl Enrolment {
     }
 }
 
-impl std::fmt::Debug for Enrolment {
+impl std::fmt::Debug for Credentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(f, "Enrolment {{ fleet: {}, part: {:?}, secret_key: … }}", self.fleet, self.part)
+        write!(f, "Credentials {{ fleet: {}, part: {:?}, secret_key: … }}", self.fleet, self.component)
     }
 }
 
-/// An agent's word that it holds a copy, signed with its own key, for the API to check.
+/// An agent's signed statement that it stores a replica. Verified by the API.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Receipt {
-    /// The fleet.
+    /// Fleet ID.
     pub fleet: String,
-    /// The fileserver that speaks.
+    /// Name of the issuing fileserver.
     pub fileserver: String,
-    /// The repository.
+    /// Repository ID.
     pub repository: RepositoryId,
-    /// What it holds.
+    /// The replica's checksum.
     pub checksum: super::checksum::Checksum,
-    /// Bytes on its disk.
+    /// Bytes on disk.
     pub bytes: i64,
-    /// When it said so.
+    /// Issue time.
     pub at: Millis,
 }
 
-/// A [`Receipt`] with its signature, in the form of a grant's header.
+/// A signed [`Receipt`], encoded like a grant header.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, utoipa::ToSchema)]
 #[serde(transparent)]
 pub struct SignedReceipt(pub String);
 
 impl Receipt {
-    /// Signs it: payload and signature in URL-safe base64, joined by a dot.
+    /// Signs the receipt: payload and signature in URL-safe base64, joined by a dot.
     #[must_use]
     pub fn sign(&self, key: &SigningKey) -> SignedReceipt {
         let payload = URL_SAFE_NO_PAD.encode(serde_json::to_vec(self).unwrap_or_default());
@@ -240,18 +243,18 @@ impl Receipt {
 }
 
 impl SignedReceipt {
-    /// Reads it and checks its signature with the key known for the fileserver it names.
+    /// Parses the receipt and verifies its signature with the named fileserver's key.
     ///
     /// # Errors
-    /// As [`Grant::open`].
-    pub fn open(&self, key_of: impl FnOnce(&str) -> Option<VerifyingKey>) -> Result<Receipt, GrantError> {
+    /// Same as [`Grant::verify`].
+    pub fn verify(&self, lookup_key: impl FnOnce(&str) -> Option<VerifyingKey>) -> Result<Receipt, GrantError> {
         let (payload, signature) = self.0.split_once('.').ok_or(GrantError::Malformed)?;
         let bytes = URL_SAFE_NO_PAD.decode(payload).map_err(|_| GrantError::Malformed)?;
         let receipt: Receipt = serde_json::from_slice(&bytes).map_err(|_| GrantError::Malformed)?;
         let signature = URL_SAFE_NO_PAD.decode(signature).map_err(|_| GrantError::Malformed)?;
         let signature = Signature::from_slice(&signature).map_err(|_| GrantError::Malformed)?;
         let key =
-            key_of(&receipt.fileserver).ok_or_else(|| GrantError::UnknownPart(receipt.fileserver.clone()))?;
+            lookup_key(&receipt.fileserver).ok_or_else(|| GrantError::UnknownComponent(receipt.fileserver.clone()))?;
         key.verify_strict(payload.as_bytes(), &signature).map_err(|_| GrantError::BadSignature)?;
         Ok(receipt)
     }

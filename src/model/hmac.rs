@@ -1,21 +1,21 @@
-//! HMAC-SHA256 (RFC 2104): a sum that only those can make who know a key.
+//! HMAC-SHA256 (RFC 2104).
 
 use sha2::{Digest as _, Sha256};
 
-const BLOCK: usize = 64;
+const BLOCK_SIZE: usize = 64;
 
-/// The sum of a text under a key.
+/// Computes the HMAC of `text` under `key`.
 #[must_use]
 pub fn hmac(key: &[u8], text: &[u8]) -> [u8; 32] {
-    let short: [u8; 32];
-    let key = if key.len() > BLOCK {
-        short = Sha256::digest(key).into();
-        &short[..]
+    let hashed_key: [u8; 32];
+    let key = if key.len() > BLOCK_SIZE {
+        hashed_key = Sha256::digest(key).into();
+        &hashed_key[..]
     } else {
         key
     };
-    let pad = |with: u8| {
-        let mut pad = [with; BLOCK];
+    let pad = |fill: u8| {
+        let mut pad = [fill; BLOCK_SIZE];
         pad.iter_mut().zip(key).for_each(|(pad, key)| *pad ^= key);
         pad
     };
@@ -23,7 +23,7 @@ pub fn hmac(key: &[u8], text: &[u8]) -> [u8; 32] {
     Sha256::new().chain_update(pad(0x5c)).chain_update(inner).finalize().into()
 }
 
-/// Bytes as hexadecimal digits.
+/// Encodes bytes as lowercase hexadecimal.
 #[must_use]
 pub fn hex(bytes: &[u8]) -> String {
     bytes
@@ -39,10 +39,10 @@ mod tests {
 
     /// RFC 4231, cases 2 and 6.
     #[test]
-    fn the_sums_are_those_of_the_standard() {
-        let sum = hmac(b"Jefe", b"what do ya want for nothing?");
-        assert_eq!(hex(&sum), "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843");
-        let sum = hmac(&[0xaa; 131], b"Test Using Larger Than Block-Size Key - Hash Key First");
-        assert_eq!(hex(&sum), "60e431591ee0b67f0d8a26aacbf5b77f8e0bc6213728c5140546040f0ee37f54");
+    fn matches_rfc_4231_vectors() {
+        let mac = hmac(b"Jefe", b"what do ya want for nothing?");
+        assert_eq!(hex(&mac), "5bdcc146bf60754e6a042426089575c75a003f089d2739839dec58b964ec3843");
+        let mac = hmac(&[0xaa; 131], b"Test Using Larger Than Block-Size Key - Hash Key First");
+        assert_eq!(hex(&mac), "60e431591ee0b67f0d8a26aacbf5b77f8e0bc6213728c5140546040f0ee37f54");
     }
 }

@@ -1,5 +1,4 @@
-//! Numbers that name rows. Each noun has a type of its own, so that a repository's
-//! number cannot be passed where a fileserver's is meant.
+//! Row IDs. Each entity has its own type, so a repository ID cannot be passed as a fileserver ID.
 
 use serde::{Deserialize, Serialize};
 
@@ -29,26 +28,26 @@ macro_rules! id {
 }
 
 id!(
-    /// A repository's number. Given once, never again; on disk it is the path.
+    /// Repository ID. Never reused, and determines the path on disk.
     RepositoryId
 );
 id!(
-    /// A fileserver's number.
+    /// Fileserver ID.
     FileserverId
 );
 id!(
-    /// A rack's number.
+    /// Rack ID.
     RackId
 );
 id!(
-    /// A finding's number.
+    /// Finding ID.
     FindingId
 );
 id!(
-    /// An attempt's number.
+    /// Attempt ID.
     AttemptId
 );
 id!(
-    /// An evaluation's number.
+    /// Evaluation ID.
     EvaluationId
 );

@@ -1,41 +1,41 @@
-//! Who asks for something: a person or a program, by the name that the audit keeps, and what they may.
+//! The authenticated API caller: its name in the audit log, and its role.
 
 use crate::words;
 
 words!(
-    /// What somebody may. Each may all that the ones before it may.
+    /// An API role. Each role includes the permissions of the previous ones.
     OperatorRole, "role" {
-        /// Look at everything, change nothing.
+        /// Read-only access to everything.
         Viewer = "viewer",
-        /// Steer goals, repairs, fileservers and repositories.
+        /// Manage goals, repairs, fileservers and repositories.
         Operator = "operator",
-        /// Say who belongs to the fleet, and who may do what.
+        /// Manage fleet membership and access.
         Admin = "admin",
     }
 );
 
-/// Somebody who asks.
+/// An authenticated user or program.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Operator {
-    /// Their token's name, or [`Operator::LOCAL`].
+    /// The token name, or [`Operator::LOCAL`].
     pub name: String,
-    /// What they may.
+    /// The caller's role.
     pub role: OperatorRole,
 }
 
 impl Operator {
-    /// Whoever sits at this machine and shows no token; no token may be called so.
+    /// Name of a local caller without a token. Tokens may not use this name.
     pub const LOCAL: &'static str = "local";
 
-    /// Whoever sits at this machine.
+    /// Returns the local caller, which has the admin role.
     #[must_use]
     pub fn local() -> Self {
         Self { name: Self::LOCAL.to_owned(), role: OperatorRole::Admin }
     }
 
-    /// Whether they may what this role may.
+    /// Returns whether the caller has at least `role`.
     #[must_use]
-    pub fn may(&self, role: OperatorRole) -> bool {
+    pub fn has_role(&self, role: OperatorRole) -> bool {
         self.role >= role
     }
 }

@@ -1,9 +1,9 @@
-//! Which tables and views goals may read, which dashboards may, and which nobody else.
+//! Lists the tables and views that are readable by goals, readable by dashboards, or private.
 //!
-//! The database grants by these lists, goal sessions on SQLite look by the first, and a
-//! test finds a table that stands in none.
+//! Database grants follow these lists, and goal sessions on SQLite enforce the first. A test fails
+//! if a table is in none of them.
 
-/// What goals may read, by name.
+/// Tables and views that goals may read.
 pub const PUBLISHED: [&str; 31] = [
     "adoptions",
     "attempt_history",
@@ -38,7 +38,7 @@ pub const PUBLISHED: [&str; 31] = [
     "tombstones",
 ];
 
-/// What they may not: keys, passwords, and the migrations' own notes.
+/// Tables that goals may not read, such as keys, passwords and migration metadata.
 pub const PRIVATE: [&str; 9] = [
     "_sqlx_migrations",
     "fleet",
@@ -51,7 +51,8 @@ pub const PRIVATE: [&str; 9] = [
     "tokens",
 ];
 
-/// Views for dashboards, whose columns are promised: `docs/reference/views.md`. Their role reads these and nothing else.
+/// Dashboard views, whose stable columns are documented in `docs/reference/views.md`. The dashboard
+/// role can read only these.
 pub const DASHBOARDS: [&str; 6] = [
     "dashboard_views",
     "fileserver_status",

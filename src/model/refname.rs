@@ -1,16 +1,17 @@
-//! Git's grammar of reference names, so that no name from elsewhere becomes a path outside of `refs/`.
+//! Validates Git ref names, so that an untrusted name cannot become a path outside `refs/`.
 
-/// Whether a reference may have this name: git's own rules, and below `refs/`.
+/// Returns whether `name` is a valid ref name under `refs/`.
 #[must_use]
-pub fn is_reference(name: &[u8]) -> bool {
+pub fn is_valid_ref(name: &[u8]) -> bool {
     name.starts_with(b"refs/") && name.len() <= 4096 && is_well_formed(name)
 }
 
-/// Whether a symbolic reference may point at this: a reference, or a name like `HEAD` beside `refs/`.
+/// Returns whether `name` is a valid symbolic ref target: a ref, or a top-level name such as
+/// `HEAD`.
 #[must_use]
-pub fn is_target(name: &[u8]) -> bool {
-    let beside = !name.is_empty() && name.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_');
-    beside || is_reference(name)
+pub fn is_valid_symref_target(name: &[u8]) -> bool {
+    let is_top_level = !name.is_empty() && name.iter().all(|byte| byte.is_ascii_uppercase() || *byte == b'_');
+    is_top_level || is_valid_ref(name)
 }
 
 fn is_well_formed(name: &[u8]) -> bool {
@@ -21,12 +22,12 @@ fn is_well_formed(name: &[u8]) -> bool {
         && name.split(|byte| *byte == b'/').all(is_component)
 }
 
-fn is_component(part: &[u8]) -> bool {
-    !part.is_empty() && !part.starts_with(b".") && !part.ends_with(b".lock")
+fn is_component(component: &[u8]) -> bool {
+    !component.is_empty() && !component.starts_with(b".") && !component.ends_with(b".lock")
 }
 
-/// Names that lie above a name: `refs/heads/a/b` has `refs/heads/a`, `refs/heads` and `refs`.
-pub fn above(name: &[u8]) -> impl Iterator<Item = &[u8]> {
+/// Returns the ancestors of a name. `refs/heads/a/b` gives `refs`, `refs/heads` and `refs/heads/a`.
+pub fn ancestors(name: &[u8]) -> impl Iterator<Item = &[u8]> {
     name.iter().enumerate().filter(|(_, byte)| **byte == b'/').map(|(end, _)| &name[..end])
 }
 
@@ -35,8 +36,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_that_git_allows_are_allowed() {
-        for good in [
+    fn accepts_valid_names() {
+        for valid in [
             &b"refs/heads/main"[..],
             b"refs/x",
             b"refs/heads/\xff\xfe",
@@ -44,13 +45,13 @@ mod tests {
             b"refs/heads/a.b",
             b"refs/heads/-x",
         ] {
-            assert!(is_reference(good), "{}", good.escape_ascii());
+            assert!(is_valid_ref(valid), "{}", valid.escape_ascii());
         }
-        assert!(is_target(b"HEAD") && is_target(b"refs/heads/none"));
+        assert!(is_valid_symref_target(b"HEAD") && is_valid_symref_target(b"refs/heads/none"));
     }
 
     #[test]
-    fn names_that_could_leave_refs_or_confuse_git_are_not() {
+    fn rejects_unsafe_or_malformed_names() {
         let bad: [&[u8]; 14] = [
             b"",
             b"HEAD",
@@ -68,8 +69,8 @@ mod tests {
             b"/refs/heads/x",
         ];
         for bad in bad {
-            assert!(!is_reference(bad), "{}", bad.escape_ascii());
+            assert!(!is_valid_ref(bad), "{}", bad.escape_ascii());
         }
-        assert!(!is_target(b"config") && !is_target(b"../HEAD") && !is_target(b""));
+        assert!(!is_valid_symref_target(b"config") && !is_valid_symref_target(b"../HEAD") && !is_valid_symref_target(b""));
     }
 }

@@ -1,19 +1,19 @@
-//! Enums that stand as words in SQL, JSON, flags and prose: one macro, so that the
-//! word is written once and reading an unknown one says which words are allowed.
+//! A macro for enums that are represented as keywords in SQL, JSON, flags and messages. Each
+//! keyword is written once, and parse errors list the allowed values.
 
-/// A word that is not one of a state's words.
+/// A string that is not a valid value of a keyword enum.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{noun} {found:?} is not one of: {allowed}")]
 pub struct UnknownWord {
-    /// What was being read, for example `intent`.
+    /// The name of the value being parsed, for example `intent`.
     pub noun: &'static str,
-    /// The word that was found.
+    /// The invalid input.
     pub found: String,
-    /// The allowed words, separated by commas.
+    /// The allowed values, separated by commas.
     pub allowed: String,
 }
 
-/// Defines an enum whose variants are words: `as_str`, `FromStr`, `Display`, serde and `ALL`.
+/// Defines a keyword enum with `as_str`, `FromStr`, `Display`, serde support and `ALL`.
 #[macro_export]
 macro_rules! words {
     ($(#[$doc:meta])* $name:ident, $noun:literal { $($(#[$vdoc:meta])* $variant:ident = $word:tt),+ $(,)? }) => {
@@ -25,10 +25,10 @@ macro_rules! words {
         pub enum $name { $($(#[$vdoc])* #[serde(rename = $word)] $variant),+ }
 
         impl $name {
-            /// Every value, in the order in which they are written here.
+            /// All values, in declaration order.
             pub const ALL: &'static [$name] = &[$($name::$variant),+];
 
-            /// The word that SQL, JSON and flags use.
+            /// Returns the keyword used in SQL, JSON and flags.
             #[must_use]
             pub const fn as_str(self) -> &'static str {
                 match self { $($name::$variant => $word),+ }

@@ -1,211 +1,216 @@
-//! What agents and their callers say to each other, as JSON unless said otherwise.
-//! The server is `agent`, the client `fleet`; they share these shapes and nothing else.
+//! Request and response types of the agent RPC protocol. Bodies are JSON unless noted. The agent
+//! and its RPC client share only these types.
 //!
-//! | method and path | grant | answer |
+//! | Method and path | Grant | Response |
 //! | --- | --- | --- |
 //! | `GET /livez` | none | 200, text |
-//! | `GET /v1/status` | observe | [`Status`] |
-//! | `GET /v1/parts` | observe | [`PartsList`] |
-//! | `PUT /v1/parts` (body [`PartsList`]) | configure | 204 |
+//! | `GET /v1/status` | observe | [`AgentStatus`] |
+//! | `GET /v1/parts` | observe | [`TrustedComponents`] |
+//! | `PUT /v1/parts` (body [`TrustedComponents`]) | configure | 204 |
 //! | `GET /v1/inventory?since=G&after=ID&limit=N` | observe | [`InventoryPage`] |
-//! | `POST /v1/repositories/{id}/checksum` (body [`ChecksumRequest`]) | verify | [`ChecksumAnswer`] |
-//! | `POST /v1/repositories/{id}/verify` (body [`ChecksumRequest`]) | verify | lines of [`Line`]`<`[`VerifyAnswer`]`>` |
-//! | `POST /v1/repositories/{id}/scrub` (body [`ChecksumRequest`]) | verify | lines of [`Line`]`<`[`VerifyAnswer`]`>` |
-//! | `POST /v1/repositories/{id}/repack` | repair | lines of [`Line`]`<`[`RepackAnswer`]`>` |
-//! | `POST /v1/repositories/{id}/salvage` (body [`SalvageRequest`]) | repair | lines of [`Line`]`<`[`CopyAnswer`]`>` |
-//! | `POST /v1/repositories/{id}/resync` (body [`ResyncRequest`]) | repair, with source | lines of [`Line`]`<`[`CopyAnswer`]`>` |
-//! | `POST /v1/repositories/{id}/replicate` (body [`ReplicateRequest`]) | repair, with source | lines of [`Line`]`<`[`CopyAnswer`]`>` |
-//! | `POST /v1/repositories/{id}/quarantine` (body [`QuarantineRequest`]) | repair | [`QuarantineAnswer`] |
-//! | `POST /v1/repositories/{id}/purge` (body [`PurgeRequest`]) | repair | lines of [`Line`]`<`[`PurgeAnswer`]`>` |
+//! | `POST /v1/repositories/{id}/checksum` (body [`ChecksumRequest`]) | verify | [`ChecksumResponse`] |
+//! | `POST /v1/repositories/{id}/verify` (body [`ChecksumRequest`]) | verify | stream of [`StreamMessage`]`<`[`VerifyResponse`]`>` |
+//! | `POST /v1/repositories/{id}/scrub` (body [`ChecksumRequest`]) | verify | stream of [`StreamMessage`]`<`[`VerifyResponse`]`>` |
+//! | `POST /v1/repositories/{id}/repack` | repair | stream of [`StreamMessage`]`<`[`RepackResponse`]`>` |
+//! | `POST /v1/repositories/{id}/salvage` (body [`SalvageRequest`]) | repair | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
+//! | `POST /v1/repositories/{id}/resync` (body [`ResyncRequest`]) | repair, with source | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
+//! | `POST /v1/repositories/{id}/replicate` (body [`ReplicateRequest`]) | repair, with source | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
+//! | `POST /v1/repositories/{id}/quarantine` (body [`QuarantineRequest`]) | repair | [`QuarantineResponse`] |
+//! | `POST /v1/repositories/{id}/purge` (body [`PurgeRequest`]) | repair | stream of [`StreamMessage`]`<`[`PurgeResponse`]`>` |
 //! | `GET /v1/quarantine?after=PATH&limit=N` | observe | [`QuarantinePage`] |
-//! | `PUT /v1/repositories/{id}/import/pack?object_format=F` (body: a pack; none sent for an empty repository) | import | [`PackAnswer`] |
-//! | `POST /v1/repositories/{id}/import` (body [`ImportRequest`]) | import | [`ImportAnswer`] |
-//! | `GET /v1/repositories/{id}/epochs` | observe | [`EpochsAnswer`](super::contents::EpochsAnswer) |
+//! | `PUT /v1/repositories/{id}/import/pack?object_format=F` (body: a pack; omitted for an empty repository) | import | [`PackResponse`] |
+//! | `POST /v1/repositories/{id}/import` (body [`ImportRequest`]) | import | [`ImportResponse`] |
+//! | `GET /v1/repositories/{id}/epochs` | observe | [`EpochsResponse`](super::contents::EpochsResponse) |
 //! | `PUT /v1/repositories/{id}/removal` (body [`RemovalMarker`](super::contents::RemovalMarker)) | configure | 204 |
-//! | `PUT /v1/repositories/{id}/identity` (body [`Identity`]) | repair | 204 |
+//! | `PUT /v1/repositories/{id}/identity` (body [`ReplicaIdentity`]) | repair | 204 |
 //! | `GET /v1/contents?after=ID&limit=N` | observe | [`ContentsPage`](super::contents::ContentsPage) |
-//! | `POST /v1/repositories/{id}/pushes` (body [`IngestRequest`](push::IngestRequest)) | push | [`IngestAnswer`](push::IngestAnswer) |
-//! | `PUT /v1/repositories/{id}/pushes/{ingest}/pack` (body: a pack, or nothing) | push | lines of [`Line`]`<`[`Ready`](push::Ready)`>` |
+//! | `POST /v1/repositories/{id}/pushes` (body [`IngestRequest`](push::IngestRequest)) | push | [`IngestResponse`](push::IngestResponse) |
+//! | `PUT /v1/repositories/{id}/pushes/{ingest}/pack` (body: a pack, or empty) | push | stream of [`StreamMessage`]`<`[`IngestResult`](push::IngestResult)`>` |
 //! | `POST /v1/repositories/{id}/pushes/{ingest}/prepare` (body [`PrepareRequest`](push::PrepareRequest)) | push, with epoch | [`Vote`](push::Vote) |
-//! | `POST /v1/repositories/{id}/pushes/{ingest}/finish` (body [`FinishRequest`](push::FinishRequest)) | push, with epoch | [`FinishAnswer`](push::FinishAnswer) |
+//! | `POST /v1/repositories/{id}/pushes/{ingest}/finish` (body [`FinishRequest`](push::FinishRequest)) | push, with epoch | [`FinishResponse`](push::FinishResponse) |
 //! | `DELETE /v1/repositories/{id}/pushes/{ingest}` | push | 204 |
-//! | `POST /v1/repositories/{id}/fence` (body [`FenceRequest`](push::FenceRequest)) | settle, with epoch | [`FenceAnswer`](push::FenceAnswer) |
-//! | `POST /v1/repositories/{id}/bring` (body [`ResyncRequest`]) | settle, with source and epoch | lines of [`Line`]`<`[`CopyAnswer`]`>` |
+//! | `POST /v1/repositories/{id}/fence` (body [`FenceRequest`](push::FenceRequest)) | settle, with epoch | [`FenceResponse`](push::FenceResponse) |
+//! | `POST /v1/repositories/{id}/bring` (body [`ResyncRequest`]) | settle, with source and epoch | stream of [`StreamMessage`]`<`[`CopyResponse`]`>` |
 //! | `GET /v1/repositories/{id}/references` | read | text, see below |
 //! | `POST /v1/repositories/{id}/hold` | read | [`Manifest`] |
-//! | `GET /v1/repositories/{id}/files/{path}` with `Range` | read | bytes of one file of the manifest |
-//! | `DELETE /v1/repositories/{id}/hold/{hold}`, with `?damaged=true` if what came was | read | 204 |
-//! | `GET /v1/repositories/{id}/git/info/refs?service=git-upload-pack`, `POST …/git/git-upload-pack`, `POST …/git/git-upload-archive` | read | Git's smart HTTP, or [`read::Frame`]s |
-//! | `POST /v1/repositories/{id}/read-failures` | read | [`read::FailureReport`] → nothing |
+//! | `GET /v1/repositories/{id}/files/{path}` with `Range` | read | contents of a manifest file |
+//! | `DELETE /v1/repositories/{id}/hold/{hold}`, with `?damaged=true` if the data was corrupt | read | 204 |
+//! | `GET /v1/repositories/{id}/git/info/refs?service=git-upload-pack`, `POST …/git/git-upload-pack`, `POST …/git/git-upload-archive` | read | Git smart HTTP, or [`read::PageLayout`]s |
+//! | `POST /v1/repositories/{id}/read-failures` (body [`read::FailureReport`]) | read | empty |
 //!
-//! **References** as text: first `HEAD <oid>` or `HEAD ref:<target>`, then a line each,
-//! `<oid> <name>` or `ref:<target> <name>`, sorted by name's bytes, `\n` after each. Names are raw bytes.
+//! **Ref listings** start with `HEAD <oid>` or `HEAD ref:<target>`. Each ref follows as `<oid>
+//! <name>` or `ref:<target> <name>`, sorted bytewise by name. Every line ends with a newline. Names
+//! are raw bytes.
 //!
-//! **Long work** answers 200 at once and then one JSON line at least every second
-//! ([`Line`]); the last one is `done` or `error`. A stream that ends without either was
-//! broken off. A caller that hangs up ends the work.
+//! **Long-running operations** respond with 200 immediately and then send one JSON
+//! [`StreamMessage`] at least every second. The last line is `done` or `error`; a stream that ends
+//! without either was interrupted. Disconnecting cancels the operation.
 //!
-//! **Deadlines**: a request may say how many milliseconds its caller still waits ([`read::DEADLINE_HEADER`]);
-//! one that comes too late is refused before any work.
+//! **Deadlines**: a request may carry its remaining timeout in [`read::DEADLINE_HEADER`]. An
+//! expired request is rejected before any work starts.
 //!
-//! **Errors** are [`Refusal`] with a status of 4xx or 5xx.
+//! **Errors** are a [`RpcError`] with a 4xx or 5xx status.
 
-mod away;
+mod quarantine;
 pub mod push;
 pub mod read;
 
-pub use away::{
-    PurgeAnswer, PurgeRequest, Purged, QuarantineAnswer, QuarantineEntry, QuarantinePage, QuarantineRequest,
+pub use quarantine::{
+    PurgeResponse, PurgeRequest, PurgeTarget, QuarantineResponse, QuarantineEntry, QuarantinePage, QuarantineRequest,
 };
 
 use super::Millis;
-use super::checksum::{Checksum, Target};
+use super::checksum::{Checksum, RefTarget};
 use super::fleet::ObjectFormat;
-use super::grant::{Part, SignedReceipt};
+use super::grant::{Component, SignedReceipt};
 use super::id::RepositoryId;
 use crate::words;
 use serde::{Deserialize, Serialize};
 
 words!(
-    /// Why an agent did not do what it was asked, for callers that branch on it.
-    RefusalCode, "refusal code" {
-        /// The grant is missing, unreadable, expired, of another fleet, or does not cover this.
+    /// Machine-readable reason why an agent request failed.
+    RpcErrorCode, "RPC error code" {
+        /// The grant is missing, malformed, expired, from another fleet or insufficient.
         Forbidden = "forbidden",
-        /// A higher epoch of this repository was seen.
-        OldEpoch = "old-epoch",
-        /// No such repository here.
+        /// The agent has seen a higher epoch for this repository.
+        StaleEpoch = "old-epoch",
+        /// The agent has no replica of this repository.
         NotFound = "not-found",
-        /// Something stands where it would be made.
+        /// The target path already exists.
         Exists = "exists",
-        /// Too little space.
+        /// Not enough disk space.
         DiskFull = "disk-full",
-        /// As many copies or git processes run as may.
+        /// The limit on concurrent copies or git processes has been reached.
         Busy = "busy",
-        /// The request cannot be understood.
+        /// The request is malformed.
         BadRequest = "bad-request",
-        /// What a client pushed cannot be taken: git's words are in the message.
+        /// The pushed data was rejected. The message contains git's output.
         Rejected = "rejected",
-        /// The copy here is damaged.
-        Damaged = "damaged",
-        /// The source refused or went away.
+        /// The local replica is corrupt.
+        Corrupt = "damaged",
+        /// The source rejected the request or became unreachable.
         SourceFailed = "source-failed",
-        /// What the source gave is damaged. It was told so.
-        SourceDamaged = "source-damaged",
-        /// Cancelled: a newer epoch took over, or the agent is stopping.
+        /// The data from the source is corrupt. The source has been notified.
+        SourceCorrupt = "source-damaged",
+        /// A newer epoch took over, or the agent is shutting down.
         Cancelled = "cancelled",
-        /// The copy here journals a higher version than the caller's: SQL went back.
-        HistoryLost = "history-lost",
-        /// It came too late: its caller waits for no answer any more.
+        /// The replica's journal has a higher version than the caller's, so the database was rolled
+        /// back.
+        DatabaseBehind = "history-lost",
+        /// The request arrived after the caller's deadline.
         Expired = "expired",
-        /// Anything else, in the message.
+        /// Any other failure. See the message.
         Failed = "failed",
     }
 );
 
-/// An agent's answer when it did not do what it was asked.
+/// An agent's error response.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 #[error("{message} ({code})")]
-pub struct Refusal {
-    /// What to branch on.
-    pub code: RefusalCode,
-    /// A sentence for people; git's own words where git spoke.
+pub struct RpcError {
+    /// Machine-readable error code.
+    pub code: RpcErrorCode,
+    /// Human-readable message, including git's output if any.
     pub message: String,
 }
 
-impl Refusal {
-    /// A refusal with this code and sentence.
-    pub fn new(code: RefusalCode, message: impl Into<String>) -> Self {
+impl RpcError {
+    /// Creates an error from a code and a message.
+    pub fn new(code: RpcErrorCode, message: impl Into<String>) -> Self {
         Self { code, message: message.into() }
     }
 }
 
-/// One line of an answer to long work.
+/// One line in the response stream of a long-running operation.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Line<T> {
-    /// Still working.
-    Progress(Progress),
-    /// Ended well.
+pub enum StreamMessage<T> {
+    /// The operation is still running.
+    Progress(OperationProgress),
+    /// The operation succeeded.
     Done(T),
-    /// Ended badly.
-    Error(Refusal),
+    /// The operation failed.
+    Error(RpcError),
 }
 
-/// What long work has done so far.
+/// Progress of a long-running operation.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Progress {
-    /// What is being done, for people: `copying packs`, `checking connectivity`.
+pub struct OperationProgress {
+    /// Human-readable phase, such as `copying packs` or `checking connectivity`.
     pub phase: String,
-    /// Bytes moved so far.
+    /// Bytes transferred so far.
     pub bytes: i64,
-    /// Bytes expected; 0: not known.
+    /// Expected total bytes, or 0 if unknown.
     pub total: i64,
 }
 
-/// What an agent says of itself.
+/// An agent's status report.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]
-pub struct Status {
-    /// The fileserver's name.
+pub struct AgentStatus {
+    /// Fileserver name.
     pub fileserver: String,
-    /// New at every start of the agent.
+    /// An ID that changes each time the agent starts.
     pub start_id: String,
-    /// Made once, when the root was set up: another disk has another one.
+    /// An ID generated when the root directory was initialized. It changes if the disk is replaced.
     pub root_id: String,
-    /// Where the root is on that machine, absolute; for people.
+    /// Absolute path of the root directory. For display only.
     pub root: String,
-    /// Bytes it may use.
+    /// Bytes that the agent may use.
     pub capacity: i64,
-    /// Whether capacity and use are those of the disk as a whole; else of repositories alone.
+    /// Whether capacity and usage refer to the whole disk rather than only to repositories.
     #[serde(default)]
     pub whole_disk: bool,
-    /// Bytes it uses.
+    /// Bytes in use.
     pub disk_used: i64,
-    /// Bytes that new copies may take.
+    /// Bytes available for new replicas.
     pub disk_free: i64,
     /// Load average over one minute, in thousandths.
     pub load: i64,
-    /// Git processes that run now.
+    /// Number of running git processes.
     pub processes: i64,
-    /// Reads that have run for over a minute.
+    /// Number of reads running for more than a minute.
     pub long_reads: i64,
     /// Version of the agent.
     pub agent_version: String,
     /// Version of git.
     pub git_version: String,
-    /// Rises with each change that the inventory noticed.
+    /// Incremented for each change that the inventory detects.
     pub inventory_generation: i64,
-    /// Whether the first sweep of this start is complete.
+    /// Whether the first inventory scan since startup is complete.
     pub inventory_complete: bool,
-    /// Digest of the list of parts that it believes; see [`PartsList::digest`].
-    pub parts_digest: String,
-    /// Locks of dead gits that it removed since it started.
+    /// Digest of the trusted component list. See [`TrustedComponents::digest`].
+    #[serde(rename = "parts_digest")]
+    pub components_digest: String,
+    /// Stale git lock files removed since startup.
     #[serde(default)]
     pub locks_removed: i64,
-    /// The highest repair epoch that it has seen, of any repository.
+    /// The highest repair epoch seen for any repository.
     #[serde(default)]
     pub highest_repair_epoch: i64,
-    /// The highest push epoch that it has seen, of any repository.
+    /// The highest push epoch seen for any repository.
     #[serde(default)]
     pub highest_push_epoch: i64,
-    /// What is wrong, found by the self-test: a sync that fails, a root that is gone. None: all is well.
-    pub trouble: Option<String>,
+    /// The self-test failure, if any, such as a failing sync or a missing root directory.
+    #[serde(rename = "trouble")]
+    pub self_test_error: Option<String>,
 }
 
-/// The parts that agents may believe.
+/// The components that agents trust.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartsList {
-    /// All parts that are not withdrawn, sorted by id.
-    pub parts: Vec<Part>,
+pub struct TrustedComponents {
+    /// All components that have not been revoked, sorted by ID.
+    #[serde(rename = "parts")]
+    pub components: Vec<Component>,
 }
 
-impl PartsList {
-    /// A digest of the list, to see whether two are the same.
+impl TrustedComponents {
+    /// Returns a digest for comparing two lists.
     #[must_use]
     pub fn digest(&self) -> String {
         let mut hasher = blake3::Hasher::new();
-        for part in &self.parts {
-            for word in [part.id.as_str(), part.name.as_str(), part.role.as_str(), part.public_key.as_str()] {
-                hasher.update(word.as_bytes());
+        for component in &self.components {
+            for field in [component.id.as_str(), component.name.as_str(), component.role.as_str(), component.public_key.as_str()] {
+                hasher.update(field.as_bytes());
                 hasher.update(b"\0");
             }
         }
@@ -213,119 +218,122 @@ impl PartsList {
     }
 }
 
-/// One repository as the inventory saw it.
+/// The inventory record of one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InventoryEntry {
-    /// The repository.
+    /// Repository ID.
     pub repository: RepositoryId,
-    /// The generation at which it last changed.
+    /// The generation at which the entry last changed.
     pub generation: i64,
-    /// Whether it is there.
+    /// Whether the replica exists on disk.
     pub present: bool,
-    /// Whether it changed without the agent's own doing since it was last verified.
+    /// Whether something other than the agent modified the replica since its last verification.
     pub changed: bool,
     /// Bytes on disk, as last measured.
     pub bytes: i64,
-    /// The version that was last committed here, as it stands beside the copy; 0: not known.
+    /// The last committed version stored next to the replica, or 0 if unknown.
     #[serde(default)]
     pub version: i64,
 }
 
-/// A page of the inventory: entries with a generation above `since`, in the order of their
-/// repositories, beginning after `after`.
+/// One page of inventory entries with a generation above `since`, ordered by repository ID and
+/// starting after `after`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct InventoryPage {
-    /// The start that it belongs to: a page of another start is not mixed in.
+    /// Start ID of the agent process. Pages with different start IDs must not be combined.
     pub start_id: String,
-    /// The generation when the page was made.
+    /// The generation when the page was produced.
     pub generation: i64,
-    /// The entries.
+    /// The entries on this page.
     pub entries: Vec<InventoryEntry>,
-    /// Whether more follow.
+    /// Whether more pages follow.
     pub more: bool,
 }
 
-/// Asks for a checksum, behind a fence.
+/// Requests a checksum, optionally fencing pushes first.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChecksumRequest {
-    /// Pushes of this epoch or lower are refused from now on.
+    /// Pushes with this epoch or a lower one are rejected from now on.
     pub fence: Option<i64>,
 }
 
-/// A checksum, and what else it was cheap to see.
+/// A replica's checksum and basic metadata.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChecksumAnswer {
-    /// The checksum.
+pub struct ChecksumResponse {
+    /// The ref checksum.
     pub checksum: Checksum,
-    /// Number of references.
-    pub references: i64,
-    /// The highest version that this copy journalled; 0: none.
+    /// Number of refs.
+    #[serde(rename = "references")]
+    pub refs: i64,
+    /// The highest version in the replica's journal, or 0 if none.
     pub journal_version: i64,
 }
 
-/// What a verification saw.
+/// The result of a verification or scrub.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct VerifyAnswer {
-    /// The checksum; none: the copy is damaged or gone, and `problem` says how.
+pub struct VerifyResponse {
+    /// The ref checksum, or `None` if the replica is corrupt or missing. See `problem`.
     pub checksum: Option<Checksum>,
-    /// What is wrong.
+    /// Description of the problem, if any.
     pub problem: Option<String>,
-    /// The highest version that this copy journalled; 0: none.
+    /// The highest version in the replica's journal, or 0 if none.
     pub journal_version: i64,
     /// Bytes on disk.
     pub bytes: i64,
-    /// Packs.
+    /// Number of packs.
     pub packs: i64,
-    /// Loose objects.
+    /// Number of loose objects.
     pub loose: i64,
-    /// Whether it has a bitmap and a commit-graph.
+    /// Whether the replica has a bitmap and a commit-graph.
     #[serde(default)]
     pub indexed: bool,
-    /// The inventory generation whose flag this verification answers.
+    /// The inventory generation whose change flag this verification clears.
     pub generation: i64,
-    /// Whether every object was checked. `problem` is then damage that only a new copy mends.
+    /// Whether every object was checked. If so, `problem` is corruption that only a rebuild can
+    /// fix.
     #[serde(default)]
     pub deep: bool,
 }
 
-/// How a copy is packed after it was packed anew.
+/// A replica's storage statistics after a repack.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RepackAnswer {
+pub struct RepackResponse {
     /// Bytes on disk.
     pub bytes: i64,
-    /// Packs.
+    /// Number of packs.
     pub packs: i64,
-    /// Loose objects.
+    /// Number of loose objects.
     pub loose: i64,
-    /// Whether it has a bitmap and a commit-graph.
+    /// Whether the replica has a bitmap and a commit-graph.
     pub indexed: bool,
-    /// What happened, in a sentence for people.
+    /// Human-readable result.
     pub message: String,
 }
 
-/// What a copy is to be, written beside it, enough to rebuild SQL from disks.
+/// Metadata stored next to a replica. Sufficient to rebuild the database from the disks.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Identity {
-    /// The repository.
+pub struct ReplicaIdentity {
+    /// Repository ID.
     pub repository: RepositoryId,
-    /// Its name when this was written.
+    /// Repository name at the time of writing.
     pub name: String,
-    /// The hash its objects are named by.
+    /// Hash algorithm of the object IDs.
     pub object_format: ObjectFormat,
-    /// How many countable replicas it ought to have.
-    pub wanted: u32,
-    /// The highest version committed here.
+    /// The replication factor.
+    #[serde(rename = "wanted")]
+    pub replication_factor: u32,
+    /// The highest version committed on this replica.
     pub version: i64,
 }
 
-/// Bring an existing copy to what the source has. The source stands in the grant.
+/// Updates an existing replica from the source named in the grant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ResyncRequest {
-    /// What the copy is.
-    pub identity: Identity,
-    /// Pushes of this epoch or lower are refused from now on.
+    /// The replica's identity.
+    pub identity: ReplicaIdentity,
+    /// Pushes with this epoch or a lower one are rejected from now on.
     pub fence: Option<i64>,
-    /// Bytes per second; 0: unlimited.
+    /// Bandwidth limit. 0 means unlimited.
     pub bytes_per_second: i64,
     /// Whether to quarantine the replica and copy it in full instead of updating it in place.
     pub rebuild: bool,
@@ -339,7 +347,7 @@ pub struct ResyncRequest {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SalvageRequest {
     /// The repository and its version in the database.
-    pub identity: Identity,
+    pub identity: ReplicaIdentity,
     /// The authoritative checksum, which the result must match.
     pub checksum: Checksum,
     /// Pushes of this epoch or lower are rejected from now on.
@@ -350,84 +358,87 @@ pub struct SalvageRequest {
     pub source_grants: Vec<String>,
 }
 
-/// Make a first copy of what the source has. The source stands in the grant.
+/// Creates a new replica from the source named in the grant.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ReplicateRequest {
-    /// What the copy is.
-    pub identity: Identity,
-    /// Bytes per second; 0: unlimited.
+    /// The replica's identity.
+    pub identity: ReplicaIdentity,
+    /// Bandwidth limit. 0 means unlimited.
     pub bytes_per_second: i64,
 }
 
-/// How a copy ended.
+/// The result of copying to a replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct CopyAnswer {
-    /// What the copy now has.
+pub struct CopyResponse {
+    /// The replica's resulting checksum.
     pub checksum: Checksum,
-    /// Bytes that were moved.
+    /// Bytes transferred.
     pub moved: i64,
     /// Bytes on disk.
     pub bytes: i64,
-    /// References created, changed or deleted.
-    pub references_changed: i64,
-    /// Whether the copy was set aside in quarantine and made anew.
+    /// Number of refs created, updated or deleted.
+    #[serde(rename = "references_changed")]
+    pub refs_changed: i64,
+    /// Whether the replica was quarantined and rebuilt.
     pub rebuilt: bool,
-    /// The inventory's generation that this change got. What was flagged up to then is answered where the copy is new.
+    /// The inventory generation of this change. For a new or rebuilt replica, change flags up to it
+    /// are cleared.
     #[serde(default)]
     pub generation: i64,
-    /// What happened, in a sentence for people.
+    /// Human-readable result.
     pub message: String,
 }
 
-/// What an agent made of a streamed pack, kept in staging until the import is finished.
+/// The result of uploading an import pack. The pack stays in staging until the import finishes.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PackAnswer {
+pub struct PackResponse {
     /// Bytes received.
     pub bytes: i64,
-    /// Objects in it.
+    /// Number of objects in the pack.
     pub objects: i64,
 }
 
-/// Finish an import: install HEAD and references over what was streamed, and publish the copy.
+/// Finishes an import: writes `HEAD` and the refs, and publishes the replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ImportRequest {
-    /// What the copy is.
-    pub identity: Identity,
-    /// What HEAD points at.
-    pub head: Target,
-    /// All references, in the text form of this module's head, as base64 (names are bytes).
-    pub references: String,
+    /// The replica's identity.
+    pub identity: ReplicaIdentity,
+    /// The target of `HEAD`.
+    pub head: RefTarget,
+    /// All refs in this module's listing format, base64-encoded because names are bytes.
+    #[serde(rename = "references")]
+    pub refs: String,
 }
 
-/// A finished import.
+/// The result of an import.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ImportAnswer {
-    /// The agent's word, for the API.
+pub struct ImportResponse {
+    /// The agent's signed receipt, for the API.
     pub receipt: SignedReceipt,
-    /// What the copy has.
+    /// The replica's checksum.
     pub checksum: Checksum,
-    /// Whether it was there already, with the same content.
+    /// Whether an identical replica already existed.
     pub existed: bool,
 }
 
-/// The files of a repository that a first copy takes, held against deletion for a while.
+/// The files needed to copy a replica, temporarily pinned against deletion.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifest {
-    /// Names the hold.
+    /// Pin ID.
     pub hold: String,
-    /// When it ends unless asked for again.
+    /// When the pin expires unless it is renewed.
     pub until: Millis,
-    /// The hash objects are named by.
+    /// Hash algorithm of the object IDs.
     pub object_format: ObjectFormat,
-    /// Packs, their indexes, loose objects and the shallow-free rest of the allow-list.
+    /// Packs, pack indexes, loose objects and the other allow-listed files. Excludes `shallow`.
     pub files: Vec<ManifestFile>,
 }
 
 /// One file of a manifest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ManifestFile {
-    /// Below the repository, for example `objects/pack/pack-….pack`.
+    /// Path relative to the repository, for example `objects/pack/pack-….pack`.
     pub path: String,
-    /// Its size.
+    /// File size.
     pub bytes: i64,
 }

@@ -1,32 +1,33 @@
-//! Whether a program is one that nobody but its operator can change.
+//! Checks that only the operator can modify a program.
 //!
-//! Asked before every run, of the file and of each directory above it, links resolved: whoever
-//! can write there would run what they like with this process's rights.
+//! The check runs before every execution and covers the file and all its parent directories, after
+//! resolving symlinks. Anyone with write access to them could run arbitrary code with this
+//! process's privileges.
 
 use rustix::process::geteuid;
 use std::fs::Metadata;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
-/// Writable by the group or by others.
-const SHARED: u32 = 0o022;
-/// In such a directory only the owner of a file can replace it.
+/// Mode bits for group-writable or world-writable.
+const GROUP_OR_WORLD_WRITABLE: u32 = 0o022;
+/// In a sticky directory, only a file's owner can replace the file.
 const STICKY: u32 = 0o1000;
 const EXECUTABLE: u32 = 0o111;
 
-/// The real path of a program that may be run.
+/// Checks that a program is safe to run and returns its canonical path.
 ///
 /// # Errors
-/// In words, when it may not.
-pub fn checked(path: &str) -> Result<PathBuf, String> {
+/// Returns the reason if it must not be run.
+pub fn check_executable(path: &str) -> Result<PathBuf, String> {
     let real = Path::new(path).canonicalize().map_err(|error| format!("{path}: {error}"))?;
-    let about = metadata(&real)?;
-    if !about.is_file() || about.mode() & EXECUTABLE == 0 {
-        return Err(format!("{} is not a program", real.display()));
+    let meta = metadata(&real)?;
+    if !meta.is_file() || meta.mode() & EXECUTABLE == 0 {
+        return Err(format!("{} is not an executable file", real.display()));
     }
-    ours(&real, &about, false)?;
+    check_permissions(&real, &meta, false)?;
     for directory in real.ancestors().skip(1) {
-        ours(directory, &metadata(directory)?, true)?;
+        check_permissions(directory, &metadata(directory)?, true)?;
     }
     Ok(real)
 }
@@ -35,17 +36,17 @@ fn metadata(path: &Path) -> Result<Metadata, String> {
     path.metadata().map_err(|error| format!("{}: {error}", path.display()))
 }
 
-fn ours(path: &Path, about: &Metadata, directory: bool) -> Result<(), String> {
-    let owner = about.uid();
+fn check_permissions(path: &Path, meta: &Metadata, directory: bool) -> Result<(), String> {
+    let owner = meta.uid();
     if owner != 0 && owner != geteuid().as_raw() {
         return Err(format!(
-            "{} belongs to user {owner}: neither to root nor to who runs this",
+            "{} is owned by user {owner}, not by root or the current user",
             path.display()
         ));
     }
-    let guarded = directory && about.mode() & STICKY != 0;
-    if about.mode() & SHARED != 0 && !guarded {
-        return Err(format!("{} can be written by others than its owner", path.display()));
+    let is_sticky = directory && meta.mode() & STICKY != 0;
+    if meta.mode() & GROUP_OR_WORLD_WRITABLE != 0 && !is_sticky {
+        return Err(format!("{} is writable by group or others", path.display()));
     }
     Ok(())
 }

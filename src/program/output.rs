@@ -1,72 +1,72 @@
-//! What a program writes: its end is kept, however much there is.
+//! Captures the tail of a program's output in bounded memory.
 
 use tokio::io::{AsyncRead, AsyncReadExt as _};
 
-/// Past so much of one stream the program is ended: nobody reads that.
-pub const MOST: usize = 16 << 20;
-/// Of which the last so much is kept to find the last line in.
-const KEPT: usize = 8 << 10;
-/// Characters of a result.
-const LONGEST: usize = 1_000;
+/// Maximum bytes per output stream. The program is killed if it writes more.
+pub const MAX_OUTPUT_BYTES: usize = 16 << 20;
+/// Bytes retained from the end of a stream to find the last line.
+const TAIL_BYTES: usize = 8 << 10;
+/// Maximum length of a result message, in characters.
+const MAX_MESSAGE_CHARS: usize = 1_000;
 
-/// The end of one stream.
+/// The tail of one output stream.
 #[derive(Debug, Default)]
-pub(super) struct Tail {
-    kept: Vec<u8>,
-    seen: usize,
+pub(super) struct OutputTail {
+    bytes: Vec<u8>,
+    total_bytes: usize,
 }
 
-impl Tail {
-    /// Reads to the end, or to the bound; `false`: there was more than that.
+impl OutputTail {
+    /// Reads until EOF or the limit. Returns `false` if the limit was exceeded.
     pub(super) async fn read(&mut self, stream: &mut (impl AsyncRead + Unpin)) -> bool {
         let mut buffer = vec![0; 4096];
         while let Ok(count @ 1..) = stream.read(&mut buffer).await {
-            self.seen = self.seen.saturating_add(count);
-            self.kept.extend_from_slice(&buffer[..count]);
-            if self.kept.len() > 2 * KEPT {
-                self.kept.drain(..self.kept.len() - KEPT);
+            self.total_bytes = self.total_bytes.saturating_add(count);
+            self.bytes.extend_from_slice(&buffer[..count]);
+            if self.bytes.len() > 2 * TAIL_BYTES {
+                self.bytes.drain(..self.bytes.len() - TAIL_BYTES);
             }
-            if self.seen > MOST {
+            if self.total_bytes > MAX_OUTPUT_BYTES {
                 return false;
             }
         }
         true
     }
 
-    /// The last line that says anything, fit to be shown anywhere.
+    /// Returns the last non-empty line, truncated and with control characters replaced.
     pub(super) fn last_line(&self) -> String {
-        let text = String::from_utf8_lossy(&self.kept);
+        let text = String::from_utf8_lossy(&self.bytes);
         let line = text.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or_default();
-        plain(line).take(LONGEST).collect()
+        sanitize(line).take(MAX_MESSAGE_CHARS).collect()
     }
 
-    /// The same line to its end; none: it is longer than what is kept, and its beginning is lost.
+    /// Returns the last line without truncation, or `None` if its start is no longer buffered.
     pub(super) fn whole_line(&self) -> Option<String> {
-        let text = String::from_utf8_lossy(&self.kept);
+        let text = String::from_utf8_lossy(&self.bytes);
         let text = text.trim_end();
         match text.rsplit_once('\n') {
-            Some((_, line)) => Some(plain(line.trim()).collect()),
-            None => (self.seen == self.kept.len()).then(|| plain(text.trim()).collect()),
+            Some((_, line)) => Some(sanitize(line.trim()).collect()),
+            None => (self.total_bytes == self.bytes.len()).then(|| sanitize(text.trim()).collect()),
         }
     }
 }
 
-fn plain(line: &str) -> impl Iterator<Item = char> {
-    line.chars().map(|one| if one.is_control() { ' ' } else { one })
+fn sanitize(line: &str) -> impl Iterator<Item = char> {
+    line.chars().map(|character| if character.is_control() { ' ' } else { character })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    async fn tail(text: &[u8]) -> (Tail, bool) {
-        let mut tail = Tail::default();
-        let whole = tail.read(&mut &*text).await;
-        (tail, whole)
+    async fn tail(text: &[u8]) -> (OutputTail, bool) {
+        let mut tail = OutputTail::default();
+        let within_limit = tail.read(&mut &*text).await;
+        (tail, within_limit)
     }
 
     #[tokio::test]
-    async fn the_last_line_that_says_anything_is_the_result() {
+    async fn returns_last_non_empty_line() {
         for (text, line) in [
             ("", ""),
             ("one", "one"),
@@ -80,26 +80,26 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_line_is_given_whole_or_not_at_all() {
-        let long = "x".repeat(5 * LONGEST);
+    async fn whole_line_is_never_truncated() {
+        let long = "x".repeat(5 * MAX_MESSAGE_CHARS);
         let (tail, _) = tail(format!("one\n{long}\n").as_bytes()).await;
-        assert_eq!((tail.last_line().len(), tail.whole_line()), (LONGEST, Some(long)));
-        let (tail, _) = self::tail("x".repeat(4 * KEPT).as_bytes()).await;
+        assert_eq!((tail.last_line().len(), tail.whole_line()), (MAX_MESSAGE_CHARS, Some(long)));
+        let (tail, _) = self::tail("x".repeat(4 * TAIL_BYTES).as_bytes()).await;
         assert_eq!(tail.whole_line(), None);
     }
 
     #[tokio::test]
-    async fn much_is_read_and_little_is_kept() {
+    async fn memory_is_bounded_for_large_output() {
         let mut text = vec![b'x'; 1 << 20];
         text.extend_from_slice(b"\nthe end\n");
-        let (tail, whole) = tail(&text).await;
-        assert!(whole && tail.kept.capacity() < 64 << 10);
+        let (tail, within_limit) = tail(&text).await;
+        assert!(within_limit && tail.bytes.capacity() < 64 << 10);
         assert_eq!(tail.last_line(), "the end");
     }
 
     #[tokio::test]
-    async fn what_never_ends_is_cut_off() {
+    async fn endless_output_exceeds_limit() {
         let mut endless = tokio::io::repeat(b'y');
-        assert!(!Tail::default().read(&mut endless).await);
+        assert!(!OutputTail::default().read(&mut endless).await);
     }
 }

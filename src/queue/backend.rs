@@ -1,9 +1,9 @@
-//! The apalis backend: hands over what the feeder claimed.
+//! The apalis backend, which yields the attempts that the feeder claimed.
 //!
-//! It never yields an error, since one would end the worker and cancel what it runs. On
-//! closing it lets go of what nobody started, and the guards put that back.
+//! It never yields an error, because that would stop the worker and cancel its tasks. On close it
+//! drops unstarted claims, whose guards requeue them.
 
-use super::feeder::Claimed;
+use super::feeder::ClaimedAttempt;
 use apalis_core::backend::finalize::Ephemeral;
 use apalis_core::backend::{Backend, BackendConfig};
 use apalis_core::task::Task;
@@ -15,19 +15,19 @@ use std::task::{Context, Poll};
 use tokio::sync::mpsc;
 use tower::layer::util::Identity;
 
-/// Attempts that were claimed for one worker.
-pub(super) struct Attempts {
-    claims: mpsc::Receiver<Claimed>,
+/// Stream of the attempts claimed for one worker.
+pub(super) struct AttemptBackend {
+    claims: mpsc::Receiver<ClaimedAttempt>,
 }
 
-impl Attempts {
-    pub(super) fn new(claims: mpsc::Receiver<Claimed>) -> Self {
+impl AttemptBackend {
+    pub(super) fn new(claims: mpsc::Receiver<ClaimedAttempt>) -> Self {
         Self { claims }
     }
 }
 
-impl Backend for Attempts {
-    type Task = Task<Claimed>;
+impl Backend for AttemptBackend {
+    type Task = Task<ClaimedAttempt>;
     type Error = Infallible;
 
     fn poll_ready(&mut self, _: &mut Context<'_>, _: &WorkerContext) -> Poll<Result<(), Infallible>> {
@@ -53,8 +53,8 @@ impl Backend for Attempts {
     }
 }
 
-impl BackendConfig for Attempts {
-    type Args = Claimed;
+impl BackendConfig for AttemptBackend {
+    type Args = ClaimedAttempt;
     type Id = RandomId;
     type Kind = Ephemeral;
     type Config = ();

@@ -1,16 +1,16 @@
-//! The feeder: takes permits, claims as many attempts, and passes them on.
+//! The feeder: acquires permits, claims that many attempts and forwards them to the backend.
 //!
-//! It runs in a task of its own and never drops a claim half-way, so a claim that was
-//! made is either passed on or put back. A permit is taken *before* a claim and travels
-//! with the attempt: nothing is claimed that could not start at once. What can wait never has
-//! all places: reading every object of a large copy takes hours, and a last copy must not wait for that.
+//! It runs in its own task and never cancels a claim in flight, so every claimed attempt is either
+//! forwarded or requeued. A permit is acquired *before* the claim and stays with the attempt, so
+//! claimed attempts can always start immediately. Deferrable steps never get all slots: scrubbing a
+//! large replica takes hours and must not delay the repair of a last replica.
 
 use crate::database::{self, Database, DatabaseError, attempts};
 use crate::model::Millis;
 use crate::model::attempt::Attempt;
-use crate::model::chance::Chance;
+use crate::model::rng::Rng;
 use crate::model::id::AttemptId;
-use crate::queue::Listener;
+use crate::queue::NotificationListener;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::panic::AssertUnwindSafe;
@@ -20,122 +20,125 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// As many attempts are claimed at once, where so many places are free: a claim is six round trips and a commit, however
-/// few it brings.
-const BATCH: usize = 256;
+/// Maximum number of attempts per claim. A claim costs six round trips and a commit regardless of
+/// its size.
+const MAX_BATCH: usize = 256;
 
-/// The longest wait after claims that failed one after the other: a database that is back is worked with soon.
-const LONGEST_WAIT: Duration = Duration::from_secs(4);
+/// Maximum backoff after consecutive failed claims. Kept short so that work resumes soon after the
+/// database recovers.
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
 
-/// What a claim may bring.
+/// The attempts that a claim may return.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Wish {
-    /// Whatever is best.
+pub(super) enum ClaimFilter {
+    /// Any attempt, in priority order.
     Any,
-    /// Nothing that can wait.
-    Pressing,
+    /// Only attempts whose step is not deferrable.
+    UrgentOnly,
 }
 
-/// Where claims come from and go back to. Tests have one in memory.
-pub(super) trait Ledger: Send + Sync + 'static {
-    /// Claims up to `limit` attempts, best first.
-    fn claim(&self, limit: usize, wish: Wish) -> BoxFuture<'_, database::Result<Vec<Attempt>>>;
-    /// Puts one back.
-    fn hand_back(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, database::Result<bool>>;
+/// Storage from which attempts are claimed and to which they are requeued. Tests use an in-memory
+/// implementation.
+pub(super) trait AttemptStore: Send + Sync + 'static {
+    /// Claims up to `limit` attempts in priority order.
+    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, database::Result<Vec<Attempt>>>;
+    /// Returns an attempt to the queue.
+    fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, database::Result<bool>>;
 }
 
-/// The ledger that SQL is.
-pub(super) struct SqlLedger {
-    /// Where.
+/// Attempt store backed by the database.
+pub(super) struct SqlAttemptStore {
+    /// Database that stores the attempts.
     pub(super) database: Database,
-    /// Who claims.
+    /// Worker name written into claims.
     pub(super) worker: String,
-    /// For how long, before the first renewal.
+    /// Initial lease duration in milliseconds.
     pub(super) lease: Millis,
-    /// What it can do.
+    /// Steps that the worker supports.
     pub(super) steps: Vec<&'static str>,
-    /// What of that cannot wait.
-    pub(super) pressing: Vec<&'static str>,
+    /// The supported steps that are not deferrable.
+    pub(super) urgent_steps: Vec<&'static str>,
 }
 
-impl Ledger for SqlLedger {
-    fn claim(&self, limit: usize, wish: Wish) -> BoxFuture<'_, database::Result<Vec<Attempt>>> {
+impl AttemptStore for SqlAttemptStore {
+    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, database::Result<Vec<Attempt>>> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
-        let steps = match wish {
-            Wish::Any => &self.steps,
-            Wish::Pressing => &self.pressing,
+        let steps = match filter {
+            ClaimFilter::Any => &self.steps,
+            ClaimFilter::UrgentOnly => &self.urgent_steps,
         };
         Box::pin(attempts::claim(&self.database, &self.worker, limit, self.lease, steps))
     }
 
-    fn hand_back(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, database::Result<bool>> {
-        Box::pin(attempts::hand_back(&self.database, id, epoch))
+    fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, database::Result<bool>> {
+        Box::pin(attempts::requeue(&self.database, id, epoch))
     }
 }
 
-/// The place of an attempt, held as long as its work runs; what can wait also has one of those that it may have.
-pub(super) type Place = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
+/// Permits held while an attempt runs. A deferrable attempt also holds a permit from the smaller
+/// deferrable pool.
+pub(super) type Slot = (OwnedSemaphorePermit, Option<OwnedSemaphorePermit>);
 
-/// A claimed attempt that nobody has started. Dropped so, it is put back.
-pub(super) struct Claimed {
+/// Guard for a claimed attempt that has not started. Dropping it requeues the attempt.
+pub(super) struct ClaimedAttempt {
     attempt: Option<Attempt>,
-    place: Option<Place>,
-    ledger: Arc<dyn Ledger>,
+    slot: Option<Slot>,
+    store: Arc<dyn AttemptStore>,
     tasks: TaskTracker,
 }
 
-impl Claimed {
-    /// Names it for people who read apalis's own lines: attempt and epoch.
+impl ClaimedAttempt {
+    /// Returns the task name for apalis's logs: attempt ID and epoch.
     pub(super) fn name(&self) -> String {
         self.attempt.as_ref().map_or_else(String::new, |attempt| format!("{}-{}", attempt.id, attempt.epoch))
     }
 
-    /// Starts it: from here on it is the caller's. The place is held as long as the work runs.
-    pub(super) fn start(mut self) -> Option<(Attempt, Place)> {
-        Some((self.attempt.take()?, self.place.take()?))
+    /// Transfers the attempt to the caller, which must hold the slot until the work ends.
+    pub(super) fn start(mut self) -> Option<(Attempt, Slot)> {
+        Some((self.attempt.take()?, self.slot.take()?))
     }
 }
 
-impl Drop for Claimed {
+impl Drop for ClaimedAttempt {
     fn drop(&mut self) {
         let (Some(attempt), Ok(runtime)) = (self.attempt.take(), tokio::runtime::Handle::try_current())
         else {
             return;
         };
-        let (ledger, place) = (Arc::clone(&self.ledger), self.place.take());
-        let back = async move {
-            if let Err(error) = ledger.hand_back(attempt.id, attempt.epoch).await {
+        let (store, slot) = (Arc::clone(&self.store), self.slot.take());
+        let requeue = async move {
+            if let Err(error) = store.requeue(attempt.id, attempt.epoch).await {
                 let error = &error as &dyn std::error::Error;
-                tracing::warn!(attempt.id = %attempt.id, error, "an unstarted attempt is left to its lease");
+                tracing::warn!(attempt.id = %attempt.id, error, "cannot requeue an unstarted attempt; its lease will expire");
             }
-            drop(place);
+            drop(slot);
         };
-        self.tasks.spawn_on(back, &runtime);
+        self.tasks.spawn_on(requeue, &runtime);
     }
 }
 
-/// Claims for one worker.
+/// Claims attempts for one worker.
 pub(super) struct Feeder {
-    /// Where from.
-    pub(super) ledger: Arc<dyn Ledger>,
-    /// One permit a running attempt.
+    /// Source of attempts.
+    pub(super) store: Arc<dyn AttemptStore>,
+    /// One permit per running attempt.
     pub(super) permits: Arc<Semaphore>,
-    /// One more for each that can wait: there are fewer of these.
-    pub(super) patient: Arc<Semaphore>,
-    /// Owns the tasks that put attempts back.
+    /// Smaller pool of additional permits for deferrable attempts.
+    pub(super) deferrable_permits: Arc<Semaphore>,
+    /// Tracks the tasks that requeue attempts.
     pub(super) tasks: TaskTracker,
-    /// How often SQL is asked without a reminder.
-    pub(super) sweep: Duration,
-    /// Jitter.
-    pub(super) chance: Arc<Chance>,
+    /// Interval at which the database is polled when no notification arrives.
+    pub(super) poll_interval: Duration,
+    /// Randomness for jitter.
+    pub(super) rng: Arc<Rng>,
 }
 
 impl Feeder {
-    /// Feeds until told to stop, or until nobody takes any more.
+    /// Claims attempts until `stop` is cancelled or the receiver closes.
     pub(super) async fn feed(
         self,
-        out: mpsc::Sender<Claimed>,
-        mut listener: Listener,
+        out: mpsc::Sender<ClaimedAttempt>,
+        mut listener: NotificationListener,
         stop: CancellationToken,
     ) {
         let mut failures = 0;
@@ -146,88 +149,91 @@ impl Feeder {
                 () = out.closed() => return,
                 permits = self.take_permits() => permits,
             };
-            listener.catch_up();
-            let (limit, wish) = self.wish(permits.len());
-            let wait = match self.claim(limit, wish).await {
+            listener.mark_seen();
+            let (limit, filter) = self.filter(permits.len());
+            let wait = match self.claim(limit, filter).await {
                 Ok(attempts) if attempts.is_empty() => {
                     failures = 0;
                     drop(permits);
-                    self.chance.around(self.sweep)
+                    self.rng.jitter(self.poll_interval)
                 }
                 Ok(attempts) => {
                     failures = 0;
-                    if !self.pass_on(attempts, permits, &out, &stop).await {
+                    if !self.forward(attempts, permits, &out, &stop).await {
                         return;
                     }
                     continue;
                 }
                 Err(error) => {
                     failures += 1;
-                    tracing::warn!(error = &error as &dyn std::error::Error, "claiming attempts failed");
+                    tracing::warn!(error = &error as &dyn std::error::Error, "cannot claim attempts");
                     drop(permits);
-                    self.chance.around(LONGEST_WAIT.min(Duration::from_millis(100 << failures.min(8))))
+                    self.rng.jitter(MAX_BACKOFF.min(Duration::from_millis(100 << failures.min(8))))
                 }
             };
             tokio::select! {
                 () = stop.cancelled() => return,
                 () = out.closed() => return,
-                () = listener.reminded(), if failures == 0 => {}
-                _ = self.patient.acquire(), if failures == 0 && wish == Wish::Pressing => {}
+                () = listener.notified(), if failures == 0 => {}
+                _ = self.deferrable_permits.acquire(), if failures == 0 && filter == ClaimFilter::UrgentOnly => {}
                 () = tokio::time::sleep(wait) => {}
             }
         }
     }
 
-    /// A panic is a failure like others: a worker whose feeder is gone claims nothing more, and looks healthy.
-    async fn claim(&self, limit: usize, wish: Wish) -> database::Result<Vec<Attempt>> {
-        let claiming = AssertUnwindSafe(async { self.ledger.claim(limit, wish).await }).catch_unwind();
+    /// Claims attempts and converts a panic into an error. A worker with a dead feeder would look
+    /// healthy but claim nothing.
+    async fn claim(&self, limit: usize, filter: ClaimFilter) -> database::Result<Vec<Attempt>> {
+        let claiming = AssertUnwindSafe(async { self.store.claim(limit, filter).await }).catch_unwind();
         claiming.await.unwrap_or_else(|_| {
-            Err(DatabaseError::Unreadable("the program panicked over a claim".to_owned()))
+            Err(DatabaseError::InvalidData("panic while claiming attempts".to_owned()))
         })
     }
 
-    /// How many attempts are claimed with so many permits, and which: all that come may be such that can wait.
-    fn wish(&self, permits: usize) -> (usize, Wish) {
-        match self.patient.available_permits() {
-            0 => (permits, Wish::Pressing),
-            patient => (permits.min(patient), Wish::Any),
+    /// Returns the claim limit and filter for the given permits. The limit assumes that every
+    /// returned attempt may be deferrable.
+    fn filter(&self, permits: usize) -> (usize, ClaimFilter) {
+        match self.deferrable_permits.available_permits() {
+            0 => (permits, ClaimFilter::UrgentOnly),
+            deferrable_permits => (permits.min(deferrable_permits), ClaimFilter::Any),
         }
     }
 
-    fn place(&self, attempt: &Attempt, permit: OwnedSemaphorePermit) -> Place {
-        let can_wait = attempt.plan.step.can_wait();
-        (permit, can_wait.then(|| Arc::clone(&self.patient).try_acquire_owned().ok()).flatten())
+    fn slot(&self, attempt: &Attempt, permit: OwnedSemaphorePermit) -> Slot {
+        let is_deferrable = attempt.plan.step.is_background();
+        (permit, is_deferrable.then(|| Arc::clone(&self.deferrable_permits).try_acquire_owned().ok()).flatten())
     }
 
-    /// Waits for one permit, and takes what else is free.
+    /// Waits for one permit, then takes the other free ones up to the batch size.
     async fn take_permits(&self) -> Vec<OwnedSemaphorePermit> {
-        let mut permits = Vec::with_capacity(BATCH);
+        let mut permits = Vec::with_capacity(MAX_BATCH);
         permits.extend(Arc::clone(&self.permits).acquire_owned().await);
-        // Attempts whose endings were written together give up their places one after the other.
+        // Attempts that finished in one batch release their permits one at a time.
         tokio::task::yield_now().await;
-        while permits.len() < BATCH {
+        while permits.len() < MAX_BATCH {
             let Ok(permit) = Arc::clone(&self.permits).try_acquire_owned() else { break };
             permits.push(permit);
         }
         permits
     }
 
-    /// Passes claims on; what cannot be passed on is put back by its guard. `false`: nobody takes them.
-    async fn pass_on(
+    /// Forwards claims. Guards requeue any that cannot be sent. Returns `false` on shutdown or if
+    /// the receiver closed.
+    async fn forward(
         &self,
         attempts: Vec<Attempt>,
         permits: Vec<OwnedSemaphorePermit>,
-        out: &mpsc::Sender<Claimed>,
+        out: &mpsc::Sender<ClaimedAttempt>,
         stop: &CancellationToken,
     ) -> bool {
         let mut permits = permits.into_iter();
-        // All guards are made first, so that a return in the middle puts the rest back too.
+        // Create all guards first, so that an early return requeues the remaining attempts too.
         let claims: Vec<_> = attempts
             .into_iter()
-            .map(|attempt| Claimed {
-                place: permits.next().map(|permit| self.place(&attempt, permit)),
+            .map(|attempt| ClaimedAttempt {
+                slot: permits.next().map(|permit| self.slot(&attempt, permit)),
                 attempt: Some(attempt),
-                ledger: Arc::clone(&self.ledger),
+                store: Arc::clone(&self.store),
                 tasks: self.tasks.clone(),
             })
             .collect();

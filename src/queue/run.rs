@@ -1,12 +1,12 @@
-//! Running workers: apalis's monitor over the backend, until told to stop.
+//! Runs the apalis monitor over the attempt backend until shutdown.
 
-use super::backend::Attempts;
-use super::feeder::{Claimed, Feeder, Ledger, SqlLedger};
-use super::{Listener, Reminders};
+use super::backend::AttemptBackend;
+use super::feeder::{ClaimedAttempt, Feeder, AttemptStore, SqlAttemptStore};
+use super::{NotificationListener, AttemptNotifier};
 use crate::database::Database;
 use crate::model::Millis;
 use crate::model::attempt::{Attempt, Step};
-use crate::model::chance::Chance;
+use crate::model::rng::Rng;
 use apalis_core::monitor::Monitor;
 use apalis_core::worker::builder::WorkerBuilder;
 use apalis_core::worker::ext::parallelize::ParallelizeExt as _;
@@ -17,90 +17,90 @@ use tokio::sync::{Semaphore, mpsc};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-/// What is done with one claimed attempt. It catches its own panics, keeps its own
-/// deadlines, renews its own lease and writes its own ending; it must end soon after the
-/// token that `run` was given is cancelled.
-pub type Handler = Arc<dyn Fn(Attempt) -> BoxFuture<'static, ()> + Send + Sync>;
+/// Processes one claimed attempt. The handler must catch its own panics, enforce its deadlines,
+/// renew its lease and record its outcome. It must return soon after the token passed to `run` is
+/// cancelled.
+pub type AttemptHandler = Arc<dyn Fn(Attempt) -> BoxFuture<'static, ()> + Send + Sync>;
 
-/// One place in so many is kept from what can wait.
-const KEPT: usize = 4;
+/// One in this many slots is reserved for urgent steps.
+const RESERVED_SLOT_DIVISOR: usize = 4;
 
-/// How many work, as whom, and on what.
+/// Settings of a worker pool.
 #[derive(Debug, Clone)]
-pub struct Workers {
-    /// Written into claims; new at every start, never a metric's label.
+pub struct WorkerPoolConfig {
+    /// Name written into claims. It changes on every start, so never use it as a metric label.
     pub name: String,
-    /// Attempts at once.
+    /// Maximum number of concurrent attempts.
     pub concurrency: usize,
-    /// Length of the lease that a claim gives, in milliseconds.
+    /// Initial lease duration in milliseconds.
     pub lease_ms: Millis,
-    /// Steps that this worker knows; attempts with others are left in the queue.
+    /// Steps that this worker supports. Other attempts stay in the queue.
     pub steps: Vec<Step>,
-    /// How often SQL is swept without a reminder; jittered by a quarter.
-    pub sweep: Duration,
+    /// Interval at which the database is polled when no notification arrives, with 25% jitter.
+    pub poll_interval: Duration,
 }
 
-/// Claims and handles attempts until `stop` is cancelled, then until the last handler has
-/// ended and everything unstarted is put back.
+/// Claims and handles attempts until `stop` is cancelled. Returns once all handlers have finished
+/// and unstarted attempts are requeued.
 pub async fn run(
-    workers: Workers,
+    config: WorkerPoolConfig,
     database: Database,
-    reminders: &Reminders,
-    handler: Handler,
-    chance: Arc<Chance>,
+    notifier: &AttemptNotifier,
+    handler: AttemptHandler,
+    rng: Arc<Rng>,
     stop: CancellationToken,
 ) {
-    let pressing = workers.steps.iter().filter(|step| !step.can_wait());
-    let ledger = Arc::new(SqlLedger {
+    let urgent = config.steps.iter().filter(|step| !step.is_background());
+    let store = Arc::new(SqlAttemptStore {
         database,
-        worker: workers.name.clone(),
-        lease: workers.lease_ms,
-        steps: workers.steps.iter().map(|step| step.as_str()).collect(),
-        pressing: pressing.map(|step| step.as_str()).collect(),
+        worker: config.name.clone(),
+        lease: config.lease_ms,
+        steps: config.steps.iter().map(|step| step.as_str()).collect(),
+        urgent_steps: urgent.map(|step| step.as_str()).collect(),
     });
-    run_over(&workers, ledger, reminders, handler, chance, stop).await;
+    run_with_store(&config, store, notifier, handler, rng, stop).await;
 }
 
-/// As [`run`], over any ledger.
-pub(super) async fn run_over(
-    workers: &Workers,
-    ledger: Arc<dyn Ledger>,
-    reminders: &Reminders,
-    handler: Handler,
-    chance: Arc<Chance>,
+/// Like [`run`], with any attempt store.
+pub(super) async fn run_with_store(
+    config: &WorkerPoolConfig,
+    store: Arc<dyn AttemptStore>,
+    notifier: &AttemptNotifier,
+    handler: AttemptHandler,
+    rng: Arc<Rng>,
     stop: CancellationToken,
 ) {
     let tasks = TaskTracker::new();
-    let concurrency = workers.concurrency.max(1);
-    let line = Arc::new(Line {
-        name: workers.name.clone(),
+    let concurrency = config.concurrency.max(1);
+    let factory = Arc::new(WorkerFactory {
+        name: config.name.clone(),
         concurrency,
-        sweep: workers.sweep,
-        ledger,
+        poll_interval: config.poll_interval,
+        store,
         permits: Arc::new(Semaphore::new(concurrency)),
-        // Of two or three places one is kept, too; of one none can be.
-        patient: Arc::new(Semaphore::new(
-            concurrency - (concurrency / KEPT).max(usize::from(concurrency > 1)),
+        // Reserve at least one slot unless there is only one.
+        deferrable_permits: Arc::new(Semaphore::new(
+            concurrency - (concurrency / RESERVED_SLOT_DIVISOR).max(usize::from(concurrency > 1)),
         )),
-        listener: reminders.listen(),
+        listener: notifier.listen(),
         handler,
-        chance: Arc::clone(&chance),
+        rng: Arc::clone(&rng),
         tasks: tasks.clone(),
         stop: stop.clone(),
     });
-    // The monitor ends early only by a fault in it: it is begun again, not left dead.
+    // The monitor exits early only because of a bug, so restart it.
     while !stop.is_cancelled() {
-        let line = Arc::clone(&line);
+        let factory = Arc::clone(&factory);
         let stopped = stop.clone().cancelled_owned();
         let monitor = Monitor::new().should_restart(|_, _| true).register(move |_| {
-            let (handler, tasks) = (Arc::clone(&line.handler), line.tasks.clone());
-            // Outermost, so that handlers and claims do not share one task.
-            WorkerBuilder::new(line.name.clone())
-                .backend(line.backend())
+            let (handler, tasks) = (Arc::clone(&factory.handler), factory.tasks.clone());
+            // Must be the outermost layer, so that handlers and claims run in separate tasks.
+            WorkerBuilder::new(factory.name.clone())
+                .backend(factory.backend())
                 .parallelize(move |handling| tasks.spawn(handling))
-                .build(move |claim: Claimed| handle(Arc::clone(&handler), claim))
+                .build(move |claim: ClaimedAttempt| handle(Arc::clone(&handler), claim))
         });
-        let ended = monitor
+        let result = monitor
             .run_with_signal(async move {
                 stopped.await;
                 Ok(())
@@ -109,52 +109,52 @@ pub(super) async fn run_over(
         if stop.is_cancelled() {
             break;
         }
-        tracing::error!(?ended, "the workers' monitor ended by itself; it is started again");
+        tracing::error!(?result, "worker monitor exited unexpectedly; restarting");
         tokio::select! {
             () = stop.cancelled() => {}
-            () = tokio::time::sleep(chance.around(Duration::from_secs(1))) => {}
+            () = tokio::time::sleep(rng.jitter(Duration::from_secs(1))) => {}
         }
     }
     tasks.close();
     tasks.wait().await;
 }
 
-async fn handle(handler: Handler, claim: Claimed) {
-    if let Some((attempt, place)) = claim.start() {
+async fn handle(handler: AttemptHandler, claim: ClaimedAttempt) {
+    if let Some((attempt, slot)) = claim.start() {
         handler(attempt).await;
-        drop(place);
+        drop(slot);
     }
 }
 
-/// What a worker is made from, each time it is made.
-struct Line {
+/// Shared state from which the apalis worker is built on each restart.
+struct WorkerFactory {
     name: String,
     concurrency: usize,
-    sweep: Duration,
-    ledger: Arc<dyn Ledger>,
+    poll_interval: Duration,
+    store: Arc<dyn AttemptStore>,
     permits: Arc<Semaphore>,
-    patient: Arc<Semaphore>,
-    listener: Listener,
-    handler: Handler,
-    chance: Arc<Chance>,
+    deferrable_permits: Arc<Semaphore>,
+    listener: NotificationListener,
+    handler: AttemptHandler,
+    rng: Arc<Rng>,
     tasks: TaskTracker,
     stop: CancellationToken,
 }
 
-impl Line {
-    /// A backend with a feeder of its own; all share the permits, so that a worker that is
-    /// made anew does not double the work.
-    fn backend(&self) -> Attempts {
+impl WorkerFactory {
+    /// Creates a backend with its own feeder. All feeders share the permits, so a restart cannot
+    /// exceed the concurrency limit.
+    fn backend(&self) -> AttemptBackend {
         let (out, claims) = mpsc::channel(self.concurrency);
         let feeder = Feeder {
-            ledger: Arc::clone(&self.ledger),
+            store: Arc::clone(&self.store),
             permits: Arc::clone(&self.permits),
-            patient: Arc::clone(&self.patient),
+            deferrable_permits: Arc::clone(&self.deferrable_permits),
             tasks: self.tasks.clone(),
-            sweep: self.sweep,
-            chance: Arc::clone(&self.chance),
+            poll_interval: self.poll_interval,
+            rng: Arc::clone(&self.rng),
         };
         self.tasks.spawn(feeder.feed(out, self.listener.clone(), self.stop.clone()));
-        Attempts::new(claims)
+        AttemptBackend::new(claims)
     }
 }

@@ -1,12 +1,12 @@
-//! The queue over a ledger in memory: what is claimed, run and put back.
+//! Tests of claiming, running and requeueing against an in-memory store.
 
-use super::feeder::{Ledger, Wish};
-use super::run::run_over;
-use super::{Handler, Reminders, Workers};
+use super::feeder::{AttemptStore, ClaimFilter};
+use super::run::run_with_store;
+use super::{AttemptHandler, AttemptNotifier, WorkerPoolConfig};
 use crate::database::{self, DatabaseError};
 use crate::model::attempt::{Attempt, AttemptState, Plan, Step};
-use crate::model::chance::Chance;
-use crate::model::finding::{Lane, Subject};
+use crate::model::rng::Rng;
+use crate::model::finding::{PriorityClass, Subject};
 use crate::model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
@@ -26,7 +26,7 @@ fn attempt(id: i64) -> Attempt {
         repair: "resync".into(),
         number: 1,
         state: AttemptState::Running,
-        lane: Lane::Common,
+        priority_class: PriorityClass::Common,
         priority: 100,
         plan: Plan {
             step: Step::Resync,
@@ -49,7 +49,7 @@ fn attempt(id: i64) -> Attempt {
 }
 
 #[derive(Default)]
-struct Memory {
+struct MemoryStore {
     queued: Mutex<BTreeMap<i64, Attempt>>,
     claims: AtomicUsize,
     failures: AtomicUsize,
@@ -57,11 +57,11 @@ struct Memory {
     returned: AtomicUsize,
 }
 
-impl Memory {
+impl MemoryStore {
     fn with(count: i64) -> Arc<Self> {
-        let memory = Self::default();
-        memory.queued.lock().unwrap().extend((1..=count).map(|id| (id, attempt(id))));
-        Arc::new(memory)
+        let store = Self::default();
+        store.queued.lock().unwrap().extend((1..=count).map(|id| (id, attempt(id))));
+        Arc::new(store)
     }
 
     fn waiting(&self) -> usize {
@@ -69,197 +69,197 @@ impl Memory {
     }
 }
 
-impl Ledger for Memory {
-    fn claim(&self, limit: usize, wish: Wish) -> BoxFuture<'_, database::Result<Vec<Attempt>>> {
+impl AttemptStore for MemoryStore {
+    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, database::Result<Vec<Attempt>>> {
         self.claims.fetch_add(1, Ordering::SeqCst);
         if self.panics.load(Ordering::SeqCst) > 0 {
             self.panics.fetch_sub(1, Ordering::SeqCst);
-            panic!("a row that nobody expected");
+            panic!("unexpected row");
         }
         let fails = self.failures.load(Ordering::SeqCst) > 0;
         if fails {
             self.failures.fetch_sub(1, Ordering::SeqCst);
-            return async { Err(DatabaseError::Refused("away".into())) }.boxed();
+            return async { Err(DatabaseError::Rejected("away".into())) }.boxed();
         }
         let mut queued = self.queued.lock().unwrap();
-        let fits = |one: &&Attempt| wish == Wish::Any || !one.plan.step.can_wait();
-        let ids: Vec<i64> = queued.values().filter(fits).take(limit).map(|one| one.id.0).collect();
-        let taken = ids.iter().filter_map(|id| queued.remove(id)).collect();
-        async move { Ok(taken) }.boxed()
+        let fits = |candidate: &&Attempt| filter == ClaimFilter::Any || !candidate.plan.step.is_background();
+        let ids: Vec<i64> = queued.values().filter(fits).take(limit).map(|candidate| candidate.id.0).collect();
+        let claimed = ids.iter().filter_map(|id| queued.remove(id)).collect();
+        async move { Ok(claimed) }.boxed()
     }
 
-    fn hand_back(&self, id: AttemptId, _: i64) -> BoxFuture<'_, database::Result<bool>> {
+    fn requeue(&self, id: AttemptId, _: i64) -> BoxFuture<'_, database::Result<bool>> {
         self.returned.fetch_add(1, Ordering::SeqCst);
         self.queued.lock().unwrap().insert(id.0, attempt(id.0));
         async { Ok(true) }.boxed()
     }
 }
 
-fn workers(concurrency: usize, sweep: Duration) -> Workers {
-    Workers { name: "w-1".into(), concurrency, lease_ms: 60_000, steps: Step::ALL.to_vec(), sweep }
+fn workers(concurrency: usize, poll_interval: Duration) -> WorkerPoolConfig {
+    WorkerPoolConfig { name: "w-1".into(), concurrency, lease_ms: 60_000, steps: Step::ALL.to_vec(), poll_interval }
 }
 
-/// Runs the queue in a task; a test ends it by the token and waits for the handle.
-struct Running {
+/// A queue running in a task. Tests cancel the token and wait for the task.
+struct RunningQueue {
     stop: CancellationToken,
     tasks: tokio::task::JoinSet<()>,
-    reminders: Reminders,
+    notifier: AttemptNotifier,
 }
 
-fn start(memory: &Arc<Memory>, workers: Workers, handler: Handler) -> Running {
-    let (stop, reminders) = (CancellationToken::new(), Reminders::in_process());
+fn start(store: &Arc<MemoryStore>, workers: WorkerPoolConfig, handler: AttemptHandler) -> RunningQueue {
+    let (stop, notifier) = (CancellationToken::new(), AttemptNotifier::in_process());
     let mut tasks = tokio::task::JoinSet::new();
-    let (token, bell, ledger) = (stop.clone(), reminders.clone(), Arc::clone(memory));
+    let (token, queue_notifier, queue_store) = (stop.clone(), notifier.clone(), Arc::clone(store));
     tasks.spawn(async move {
-        run_over(&workers, ledger, &bell, handler, Arc::new(Chance::new(1)), token).await;
+        run_with_store(&workers, queue_store, &queue_notifier, handler, Arc::new(Rng::new(1)), token).await;
     });
-    Running { stop, tasks, reminders }
+    RunningQueue { stop, tasks, notifier }
 }
 
-impl Running {
-    async fn end(mut self) {
+impl RunningQueue {
+    async fn shutdown(mut self) {
         self.stop.cancel();
         tokio::time::timeout(Duration::from_secs(10), self.tasks.join_next()).await.unwrap();
     }
 }
 
-/// A handler that counts, and waits for the gate.
-fn gated(gate: &Arc<Semaphore>) -> (Handler, watch::Receiver<(usize, usize)>) {
-    let (told, seen) = watch::channel((0, 0));
-    let (gate, told) = (Arc::clone(gate), Arc::new(told));
-    let handler: Handler = Arc::new(move |_| {
-        let (gate, told) = (Arc::clone(&gate), Arc::clone(&told));
+/// Returns a handler that blocks on `gate`, and its counts of started and finished attempts.
+fn gated(gate: &Arc<Semaphore>) -> (AttemptHandler, watch::Receiver<(usize, usize)>) {
+    let (counts_tx, counts) = watch::channel((0, 0));
+    let (gate, counts_tx) = (Arc::clone(gate), Arc::new(counts_tx));
+    let handler: AttemptHandler = Arc::new(move |_| {
+        let (gate, counts_tx) = (Arc::clone(&gate), Arc::clone(&counts_tx));
         async move {
-            told.send_modify(|count| count.0 += 1);
+            counts_tx.send_modify(|count| count.0 += 1);
             gate.acquire().await.unwrap().forget();
-            told.send_modify(|count| count.1 += 1);
+            counts_tx.send_modify(|count| count.1 += 1);
         }
         .boxed()
     });
-    (handler, seen)
+    (handler, counts)
 }
 
-async fn until(seen: &mut watch::Receiver<(usize, usize)>, is: impl Fn(&(usize, usize)) -> bool) {
-    tokio::time::timeout(Duration::from_secs(10), seen.wait_for(is)).await.unwrap().unwrap();
+async fn until(counts: &mut watch::Receiver<(usize, usize)>, predicate: impl Fn(&(usize, usize)) -> bool) {
+    tokio::time::timeout(Duration::from_secs(10), counts.wait_for(predicate)).await.unwrap().unwrap();
 }
 
 #[tokio::test]
-async fn no_more_is_claimed_than_may_run() {
-    let (memory, gate) = (Memory::with(40), Arc::new(Semaphore::new(0)));
-    let (handler, mut seen) = gated(&gate);
-    let running = start(&memory, workers(4, Duration::from_mins(1)), handler);
-    until(&mut seen, |count| count.0 == 4).await;
-    assert_eq!(memory.waiting(), 36, "four permits, four claims");
+async fn claims_at_most_concurrency_limit() {
+    let (store, gate) = (MemoryStore::with(40), Arc::new(Semaphore::new(0)));
+    let (handler, mut counts) = gated(&gate);
+    let running = start(&store, workers(4, Duration::from_mins(1)), handler);
+    until(&mut counts, |count| count.0 == 4).await;
+    assert_eq!(store.waiting(), 36, "four permits, four claims");
     gate.add_permits(40);
-    until(&mut seen, |count| count.1 == 40).await;
-    running.end().await;
-    assert_eq!((memory.waiting(), memory.returned.load(Ordering::SeqCst)), (0, 0));
+    until(&mut counts, |count| count.1 == 40).await;
+    running.shutdown().await;
+    assert_eq!((store.waiting(), store.returned.load(Ordering::SeqCst)), (0, 0));
 }
 
 #[tokio::test]
-async fn what_can_wait_leaves_a_place_for_what_cannot_and_has_all_others_at_once() {
-    let (memory, gate) = (Memory::with(9), Arc::new(Semaphore::new(0)));
-    memory.queued.lock().unwrap().values_mut().for_each(|one| one.plan.step = Step::Scrub);
-    let (handler, mut seen) = gated(&gate);
-    let running = start(&memory, workers(4, Duration::from_hours(1)), handler);
-    until(&mut seen, |count| count.0 >= 3).await;
-    memory.queued.lock().unwrap().insert(10, attempt(10));
-    running.reminders.remind(&[]);
-    until(&mut seen, |count| count.0 == 4).await;
-    assert!(!memory.queued.lock().unwrap().contains_key(&10), "it waits for no scrub to end");
+async fn deferrable_steps_leave_slot_for_urgent_ones() {
+    let (store, gate) = (MemoryStore::with(9), Arc::new(Semaphore::new(0)));
+    store.queued.lock().unwrap().values_mut().for_each(|candidate| candidate.plan.step = Step::Scrub);
+    let (handler, mut counts) = gated(&gate);
+    let running = start(&store, workers(4, Duration::from_hours(1)), handler);
+    until(&mut counts, |count| count.0 >= 3).await;
+    store.queued.lock().unwrap().insert(10, attempt(10));
+    running.notifier.notify(&[]);
+    until(&mut counts, |count| count.0 == 4).await;
+    assert!(!store.queued.lock().unwrap().contains_key(&10), "the urgent attempt should not wait for a scrub");
     gate.add_permits(10);
-    until(&mut seen, |count| count.1 == 10).await;
-    running.end().await;
+    until(&mut counts, |count| count.1 == 10).await;
+    running.shutdown().await;
 }
 
 #[tokio::test]
-async fn running_handlers_are_waited_for_and_nothing_new_is_claimed_after_the_stop() {
-    let (memory, gate) = (Memory::with(10), Arc::new(Semaphore::new(0)));
-    let (handler, mut seen) = gated(&gate);
-    let mut running = start(&memory, workers(2, Duration::from_mins(1)), handler);
-    until(&mut seen, |count| count.0 == 2).await;
+async fn shutdown_waits_for_handlers_and_stops_claiming() {
+    let (store, gate) = (MemoryStore::with(10), Arc::new(Semaphore::new(0)));
+    let (handler, mut counts) = gated(&gate);
+    let mut running = start(&store, workers(2, Duration::from_mins(1)), handler);
+    until(&mut counts, |count| count.0 == 2).await;
     running.stop.cancel();
     assert!(tokio::time::timeout(Duration::from_millis(50), running.tasks.join_next()).await.is_err());
     gate.add_permits(10);
-    running.end().await;
-    assert_eq!((seen.borrow().1, memory.waiting()), (2, 8));
+    running.shutdown().await;
+    assert_eq!((counts.borrow().1, store.waiting()), (2, 8));
 }
 
 #[tokio::test]
-async fn a_reminder_wakes_a_worker_long_before_its_sweep() {
-    let (memory, gate) = (Memory::with(0), Arc::new(Semaphore::new(100)));
-    let (handler, mut seen) = gated(&gate);
-    let running = start(&memory, workers(2, Duration::from_hours(1)), handler);
-    while memory.claims.load(Ordering::SeqCst) == 0 {
+async fn notification_wakes_worker_before_poll() {
+    let (store, gate) = (MemoryStore::with(0), Arc::new(Semaphore::new(100)));
+    let (handler, mut counts) = gated(&gate);
+    let running = start(&store, workers(2, Duration::from_hours(1)), handler);
+    while store.claims.load(Ordering::SeqCst) == 0 {
         tokio::task::yield_now().await;
     }
-    memory.queued.lock().unwrap().insert(1, attempt(1));
-    running.reminders.remind(&[]);
-    until(&mut seen, |count| count.1 == 1).await;
-    running.end().await;
+    store.queued.lock().unwrap().insert(1, attempt(1));
+    running.notifier.notify(&[]);
+    until(&mut counts, |count| count.1 == 1).await;
+    running.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_sweep_finds_what_nobody_reminded_of() {
-    let (memory, gate) = (Memory::with(0), Arc::new(Semaphore::new(100)));
-    let (handler, mut seen) = gated(&gate);
-    let running = start(&memory, workers(2, Duration::from_millis(20)), handler);
-    while memory.claims.load(Ordering::SeqCst) == 0 {
+async fn polling_finds_attempts_without_notification() {
+    let (store, gate) = (MemoryStore::with(0), Arc::new(Semaphore::new(100)));
+    let (handler, mut counts) = gated(&gate);
+    let running = start(&store, workers(2, Duration::from_millis(20)), handler);
+    while store.claims.load(Ordering::SeqCst) == 0 {
         tokio::task::yield_now().await;
     }
-    memory.queued.lock().unwrap().insert(1, attempt(1));
-    until(&mut seen, |count| count.1 == 1).await;
-    running.end().await;
+    store.queued.lock().unwrap().insert(1, attempt(1));
+    until(&mut counts, |count| count.1 == 1).await;
+    running.shutdown().await;
 }
 
 #[tokio::test]
-async fn a_failing_database_and_a_panicking_handler_end_no_worker() {
-    let memory = Memory::with(6);
-    memory.failures.store(2, Ordering::SeqCst);
-    let (told, mut seen) = watch::channel((0, 0));
-    let told = Arc::new(told);
-    let handler: Handler = Arc::new(move |attempt| {
-        let told = Arc::clone(&told);
+async fn worker_survives_database_errors_and_handler_panics() {
+    let store = MemoryStore::with(6);
+    store.failures.store(2, Ordering::SeqCst);
+    let (counts_tx, mut counts) = watch::channel((0, 0));
+    let counts_tx = Arc::new(counts_tx);
+    let handler: AttemptHandler = Arc::new(move |attempt| {
+        let counts_tx = Arc::clone(&counts_tx);
         async move {
-            assert!(attempt.id.0 % 2 == 0, "odd ones panic");
-            told.send_modify(|count| count.1 += 1);
+            assert!(attempt.id.0 % 2 == 0, "injected panic for odd IDs");
+            counts_tx.send_modify(|count| count.1 += 1);
         }
         .boxed()
     });
-    let running = start(&memory, workers(1, Duration::from_millis(20)), handler);
-    until(&mut seen, |count| count.1 == 3).await;
-    running.end().await;
-    assert_eq!(memory.waiting(), 0);
+    let running = start(&store, workers(1, Duration::from_millis(20)), handler);
+    until(&mut counts, |count| count.1 == 3).await;
+    running.shutdown().await;
+    assert_eq!(store.waiting(), 0);
 }
 
 #[tokio::test]
-async fn a_claim_that_panics_is_tried_again() {
-    let (memory, gate) = (Memory::with(3), Arc::new(Semaphore::new(3)));
-    memory.panics.store(2, Ordering::SeqCst);
-    let (handler, mut seen) = gated(&gate);
-    let running = start(&memory, workers(1, Duration::from_millis(20)), handler);
-    until(&mut seen, |count| count.1 == 3).await;
-    running.end().await;
+async fn panicking_claim_is_retried() {
+    let (store, gate) = (MemoryStore::with(3), Arc::new(Semaphore::new(3)));
+    store.panics.store(2, Ordering::SeqCst);
+    let (handler, mut counts) = gated(&gate);
+    let running = start(&store, workers(1, Duration::from_millis(20)), handler);
+    until(&mut counts, |count| count.1 == 3).await;
+    running.shutdown().await;
 }
 
 #[tokio::test]
-async fn what_was_claimed_and_not_started_is_put_back_when_the_consumer_goes_away() {
-    let memory = Memory::with(5);
+async fn unstarted_claims_are_requeued_when_receiver_drops() {
+    let store = MemoryStore::with(5);
     let tasks = tokio_util::task::TaskTracker::new();
     let feeder = super::feeder::Feeder {
-        ledger: Arc::clone(&memory) as Arc<dyn Ledger>,
+        store: Arc::clone(&store) as Arc<dyn AttemptStore>,
         permits: Arc::new(Semaphore::new(3)),
-        patient: Arc::new(Semaphore::new(3)),
+        deferrable_permits: Arc::new(Semaphore::new(3)),
         tasks: tasks.clone(),
-        sweep: Duration::from_mins(1),
-        chance: Arc::new(Chance::new(1)),
+        poll_interval: Duration::from_mins(1),
+        rng: Arc::new(Rng::new(1)),
     };
     let (out, mut claims) = tokio::sync::mpsc::channel(3);
-    tasks.spawn(feeder.feed(out, Reminders::in_process().listen(), CancellationToken::new()));
+    tasks.spawn(feeder.feed(out, AttemptNotifier::in_process().listen(), CancellationToken::new()));
     let first = claims.recv().await.unwrap();
     assert!(first.name().starts_with("1-"), "named by attempt and epoch");
     drop((first, claims));
     tasks.close();
     tokio::time::timeout(Duration::from_secs(10), tasks.wait()).await.unwrap();
-    assert_eq!((memory.waiting(), memory.returned.load(Ordering::SeqCst)), (5, 3));
+    assert_eq!((store.waiting(), store.returned.load(Ordering::SeqCst)), (5, 3));
 }

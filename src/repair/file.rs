@@ -1,93 +1,93 @@
-//! One repair file: what it says, and what it may say.
+//! A repair definition, as read from its file.
 //!
-//! Reading is strict. An unknown key, a word that is not a step, a limit outside its
-//! bounds: each is refused with the line, the key, and what is allowed, because a
-//! repair that runs with a limit nobody meant is worse than one that does not start.
+//! Parsing is strict, because running with an unintended limit is worse than not starting. Errors
+//! for unknown keys, unknown steps and out-of-range limits name the line, the key and the allowed
+//! values.
 
 use crate::model::Millis;
 use crate::model::attempt::Step;
 use crate::model::goal::SubjectKind;
 use std::sync::Arc;
 
-mod text;
+mod parser;
 
-/// A kind of remedy, as its file says.
+/// A repair definition.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Repair {
-    /// Its name, the file's stem.
+    /// Repair name, taken from the file stem.
     pub name: String,
-    /// What it does, in a sentence.
+    /// One-sentence description.
     pub summary: String,
-    /// What it is done to.
+    /// The kind of subject that the repair applies to.
     pub subject: SubjectKind,
-    /// The one safe step.
+    /// The step to perform.
     pub step: Step,
-    /// The operator's own program and its arguments, where that is the step; else empty.
+    /// The program and its arguments for an `exec` repair. Otherwise empty.
     pub exec: Vec<String>,
-    /// Bounds on work in flight.
+    /// Concurrency and rate limits.
     pub throttle: Throttle,
-    /// How long it may take.
-    pub deadline: Deadline,
-    /// When it is tried again.
-    pub retry: Retry,
-    /// The file's text.
+    /// Progress deadline.
+    pub deadline: ProgressDeadline,
+    /// Retry policy.
+    pub retry: RetryPolicy,
+    /// The file's source text.
     pub text: Arc<str>,
 }
 
-/// Bounds on work in flight; both ends of a copy are counted.
+/// Concurrency and rate limits. A copy counts against both its source and its destination.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Throttle {
-    /// Attempts in the whole fleet.
+    /// Maximum concurrent attempts in the fleet.
     pub in_flight: u32,
-    /// Attempts that a fileserver takes part in.
+    /// Maximum concurrent attempts involving one fileserver.
     pub per_fileserver: u32,
-    /// Attempts that a rack takes part in.
+    /// Maximum concurrent attempts involving one rack.
     pub per_rack: u32,
-    /// Attempts admitted in a minute.
+    /// Maximum attempts admitted per minute.
     pub starts_per_minute: u32,
-    /// Of one copy; 0: unlimited.
+    /// Bandwidth limit of one copy. 0 means unlimited.
     pub bytes_per_second: i64,
 }
 
-/// Longest silence of an attempt: `base + per_gib × size`.
+/// Maximum time that an attempt may go without progress: `base + per_gib × size`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Deadline {
-    /// Milliseconds.
+pub struct ProgressDeadline {
+    /// Base time in milliseconds.
     pub base_ms: Millis,
-    /// Milliseconds a GiB.
+    /// Additional milliseconds per GiB.
     pub per_gib_ms: Millis,
 }
 
-/// Backoff: doubles from `first` to `max`, with full jitter.
+/// Exponential backoff from `first` to `max`, with full jitter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Retry {
-    /// Milliseconds.
+pub struct RetryPolicy {
+    /// Initial backoff in milliseconds.
     pub first_ms: Millis,
-    /// Milliseconds.
+    /// Maximum backoff in milliseconds.
     pub max_ms: Millis,
     /// Ineffective attempts before the next takes the write lock.
     pub lock_after: i32,
-    /// Ineffective attempts before a person is asked.
+    /// Ineffective attempts before the finding is marked stuck.
     pub stuck_after: i32,
 }
 
-/// What is wrong with a repair file, and where.
+/// An error in a repair file, with its location.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{file}:{line}: {message}")]
-pub struct FileError {
-    /// The file, as it was named to the reader.
+pub struct RepairFileError {
+    /// The file name given to the parser.
     pub file: String,
-    /// The line, from 1.
+    /// Line number, starting at 1.
     pub line: usize,
-    /// What is wrong, with the key and what is allowed.
+    /// The error, including the key and the allowed values.
     pub message: String,
 }
 
-/// The subject that belongs to a step: a step is done to one kind of thing; none: to any, as its file says.
+/// Returns the subject kind that a step requires, or `None` if it accepts any.
 #[must_use]
 pub const fn subject_of(step: Step) -> Option<SubjectKind> {
     match step {
-        Step::Replicate | Step::Settle => Some(SubjectKind::Repository),
+        Step::Replicate | Step::RecoverPush => Some(SubjectKind::Repository),
         Step::Resync
         | Step::Verify
         | Step::Move
@@ -101,56 +101,56 @@ pub const fn subject_of(step: Step) -> Option<SubjectKind> {
 }
 
 impl Repair {
-    /// Reads a repair from a file's text. `file` is how messages name it, `name` is its stem.
+    /// Parses a repair file. `name` is the file stem, and `file` is the name used in errors.
     ///
     /// # Errors
-    /// With the first thing that is wrong.
-    pub fn parse(name: &str, file: &str, text: &str) -> Result<Self, FileError> {
-        text::parse(name, file, text)
+    /// Returns the first error found.
+    pub fn parse(name: &str, file: &str, text: &str) -> Result<Self, RepairFileError> {
+        parser::parse(name, file, text)
     }
 
-    /// Whether an attempt of it only reads or tidies, so that it is cancelled when a more urgent
-    /// finding needs its repository.
+    /// Returns whether attempts may be cancelled for a more urgent finding. True for checks and
+    /// maintenance.
     #[must_use]
-    pub const fn yields(&self) -> bool {
+    pub const fn is_preemptible(&self) -> bool {
         matches!(self.step, Step::Verify | Step::Scrub | Step::Repack)
     }
 
-    /// Whether it has no hurry at all.
+    /// Returns whether the repair is non-urgent maintenance.
     #[must_use]
-    pub const fn tidies(&self) -> bool {
+    pub const fn is_maintenance(&self) -> bool {
         matches!(self.step, Step::Scrub | Step::Repack)
     }
 
-    /// Whether it can be done to such a subject.
+    /// Returns whether the repair applies to this kind of subject.
     #[must_use]
-    pub fn takes(&self, subject: SubjectKind) -> bool {
+    pub fn applies_to(&self, subject: SubjectKind) -> bool {
         self.subject == subject
     }
 }
 
-impl Deadline {
-    /// The longest silence of an attempt that moves so many bytes, in milliseconds.
+impl ProgressDeadline {
+    /// Returns the progress deadline in milliseconds for a transfer of `bytes`.
     #[must_use]
     pub fn for_bytes(&self, bytes: i64) -> Millis {
-        let moving = i128::from(self.per_gib_ms) * i128::from(bytes.max(0)) / i128::from(1_i64 << 30);
-        self.base_ms.saturating_add(Millis::try_from(moving).unwrap_or(Millis::MAX))
+        let transfer_ms = i128::from(self.per_gib_ms) * i128::from(bytes.max(0)) / i128::from(1_i64 << 30);
+        self.base_ms.saturating_add(Millis::try_from(transfer_ms).unwrap_or(Millis::MAX))
     }
 }
 
-impl Retry {
-    /// The longest wait after the `n`th try (from 1), before jitter.
+impl RetryPolicy {
+    /// Returns the maximum backoff after attempt `n`, counted from 1, before jitter.
     #[must_use]
     pub fn ceiling(&self, n: i32) -> Millis {
         let doublings = u32::try_from(n.saturating_sub(1)).unwrap_or(0).min(40);
         self.first_ms.saturating_mul(1_i64 << doublings).min(self.max_ms)
     }
 
-    /// The wait after the `n`th try: anywhere from nothing to [`Retry::ceiling`], by chance, so that
-    /// what failed together does not come back together.
+    /// Returns a random backoff between zero and [`RetryPolicy::ceiling`] after attempt `n`, so
+    /// that simultaneous failures do not retry together.
     #[must_use]
-    pub fn backoff(&self, n: i32, chance: u64) -> Millis {
-        let wait = (u128::from(chance) * (u128::from(self.ceiling(n).unsigned_abs()) + 1)) >> 64;
+    pub fn backoff(&self, n: i32, random: u64) -> Millis {
+        let wait = (u128::from(random) * (u128::from(self.ceiling(n).unsigned_abs()) + 1)) >> 64;
         Millis::try_from(wait).unwrap_or(self.max_ms)
     }
 }

@@ -1,390 +1,395 @@
-//! Where a copy goes.
+//! Replica placement.
 //!
-//! A fileserver may take a copy if it serves, is online with the root its replicas were
-//! written to, does not have the repository in any state, and stays below the fill limit
-//! after the reservation. Of those, only the ones in the least crowded racks are looked
-//! at, so that two copies share a rack only where no other rack could take one. Of
-//! those, several are drawn by chance, weighted by capacity, and the least full is
-//! taken: the choice is spread, and no stampede hits the emptiest disk.
+//! A fileserver is eligible if it is serving, is online with its original root directory, has no
+//! replica of the repository in any state, and stays below the fill limit after the reservation.
+//! Only eligible fileservers in the racks with the fewest replicas are considered, so replicas
+//! share a rack only when unavoidable. A few of those are sampled at random, weighted by capacity,
+//! and the least utilized wins. This avoids a stampede on the emptiest disk.
 //!
-//! The same facts and the same seed give the same answer, on every machine.
+//! The same inputs and seed give the same result on every machine.
 
-use super::pressure::{Calm, Pressure};
-use super::view::{FleetView, RepositoryView, answers};
+use super::in_flight::{NoLoad, InFlightLoad};
+use super::view::{FleetView, RepositoryView, is_available};
 use crate::model::finding::Deferral;
 use crate::model::fleet::{Fileserver, Health, Intent, ReplicaState};
 use crate::model::id::{FileserverId, RackId};
 use std::collections::{BTreeMap, BTreeSet};
 
-mod draw;
+mod sampler;
 
-use draw::Draw;
+use sampler::WeightedSampler;
 
-/// How many candidates are drawn before the least full of them is taken.
-const CANDIDATES: usize = 3;
+/// Number of candidates sampled before choosing the least utilized.
+const SAMPLE_SIZE: usize = 3;
 
-/// What a copy asks of its place.
+/// The constraints for placing one replica.
 #[derive(Debug)]
-struct Wish {
-    /// Fileservers that have the repository, in any state.
+struct PlacementRequest {
+    /// Fileservers that have a replica of the repository, in any state.
     holders: BTreeSet<FileserverId>,
-    /// Copies that count, by rack.
+    /// Countable replicas per rack.
     racks: BTreeMap<RackId, u32>,
-    /// What it will take; at least one, so that a full disk does not take an empty repository either.
+    /// Bytes to reserve. At least 1, so that a full disk rejects even an empty repository.
     bytes: i64,
-    /// Only a rack without a copy will do.
+    /// Whether the rack must have no replica yet.
     new_rack: bool,
-    /// For a copy that takes another's place: how crowded its rack may be, so that no rack rule is broken that
-    /// staying would keep, and how full its disk may be with it, in hundredths of a percent.
-    instead: Option<Instead>,
+    /// Extra constraints when the replica replaces another one.
+    move_constraints: Option<MoveConstraints>,
 }
 
-/// What a copy that takes another's place asks of its own.
+/// Constraints for a move: the maximum number of replicas already in the destination rack, so that
+/// rack diversity does not decrease, and an optional utilization limit in hundredths of a percent.
 #[derive(Debug, Clone, Copy)]
-struct Instead {
-    crowd: u32,
+struct MoveConstraints {
+    rack_replicas: u32,
     fill_below: Option<u128>,
 }
 
-/// Whether a fileserver takes new copies at all, room aside.
+/// Returns whether a fileserver accepts new replicas, ignoring free space.
 #[must_use]
-pub fn takes_new(one: &Fileserver) -> bool {
-    unfit(one).is_none()
+pub fn accepts_replicas(server: &Fileserver) -> bool {
+    ineligibility(server).is_none()
 }
 
-/// Why a fileserver takes no new copies, whatever they are. What is cheap to know comes first: this is asked of
-/// every fileserver for every plan.
-fn unfit(one: &Fileserver) -> Option<Cause> {
+/// Returns why a fileserver accepts no new replicas. Called for every fileserver in every plan, so
+/// cheap checks come first.
+fn ineligibility(server: &Fileserver) -> Option<ExclusionCause> {
     let causes = [
-        (one.intent != Intent::Serve, Cause::NotServing),
-        (one.health != Health::Online, Cause::NotOnline),
-        (one.empty_since.is_some(), Cause::EmptyRoot),
-        (one.weight <= 0, Cause::NoWeight),
-        (one.capacity <= 0, Cause::NoStatus),
+        (server.intent != Intent::Serve, ExclusionCause::NotServing),
+        (server.health != Health::Online, ExclusionCause::NotOnline),
+        (server.empty_since.is_some(), ExclusionCause::EmptyRoot),
+        (server.weight <= 0, ExclusionCause::NoWeight),
+        (server.capacity <= 0, ExclusionCause::NoStatus),
     ];
-    causes.into_iter().find_map(|(unfit, cause)| unfit.then_some(cause))
+    causes.into_iter().find_map(|(ineligibility, cause)| ineligibility.then_some(cause))
 }
 
-/// Why a fileserver may not take the copy.
+/// Why a fileserver is ineligible for a replica.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Cause {
-    Holds,
+enum ExclusionCause {
+    HasReplica,
     NotServing,
     NotOnline,
     EmptyRoot,
     NoWeight,
     NoStatus,
-    InRack,
-    NoEmptier,
-    NoRoom(i64),
+    RackOccupied,
+    AboveTarget,
+    NoSpace(i64),
 }
 
-impl Cause {
-    const fn words(self) -> &'static str {
+impl ExclusionCause {
+    const fn description(self) -> &'static str {
         match self {
-            Self::Holds => "with the repository on it",
+            Self::HasReplica => "already storing the repository",
             Self::NotServing => "not serving",
             Self::NotOnline => "not online",
             Self::EmptyRoot => "with an empty root",
-            Self::NoWeight => "of weight 0",
-            Self::NoStatus => "without a first status",
-            Self::InRack => "in a rack that has a copy",
-            Self::NoEmptier => "not emptier by enough",
-            Self::NoRoom(_) => "without room",
+            Self::NoWeight => "with weight 0",
+            Self::NoStatus => "with no status yet",
+            Self::RackOccupied => "in a rack that has a replica",
+            Self::AboveTarget => "above the target utilization",
+            Self::NoSpace(_) => "without free space",
         }
     }
 }
 
-/// The fileserver for one more copy: serving, online, below the fill limit after the reservation, in a rack without
-/// a copy while there is one; the least full of several candidates drawn by `seed`, weighted by capacity.
+/// Chooses the fileserver for an additional replica, following the rules of this module.
 ///
 /// # Errors
-/// With the reason, when there is none.
-pub fn destination(
+/// Returns a deferral if no fileserver is eligible.
+pub fn choose_destination(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
     seed: u64,
 ) -> Result<FileserverId, Deferral> {
-    destination_under(fleet, repository, bytes, false, &Calm, seed)
+    choose_destination_with_load(fleet, repository, bytes, false, &NoLoad, seed)
 }
 
-/// Like [`destination`], beside other work: a fileserver at its limit is passed over for another in an equally good
-/// rack, never for one in a worse rack. `new_rack`: only a rack without a countable copy will do.
+/// Like [`choose_destination`], but accounts for work in flight. A fileserver at its limit is
+/// skipped only for one in an equally good rack. `new_rack` requires a rack without a countable
+/// replica.
 ///
 /// # Errors
-/// With the reason, when there is none.
-pub fn destination_under(
+/// Returns a deferral if no fileserver is eligible.
+pub fn choose_destination_with_load(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
     new_rack: bool,
-    pressure: &dyn Pressure,
+    in_flight: &dyn InFlightLoad,
     seed: u64,
 ) -> Result<FileserverId, Deferral> {
-    let wish = Wish::one_more(fleet, repository, bytes, new_rack);
-    choose(fleet, &wish, pressure, &mut Draw::new(seed))
+    let request = PlacementRequest::additional_replica(fleet, repository, bytes, new_rack);
+    choose(fleet, &request, in_flight, &mut WeightedSampler::new(seed))
 }
 
-/// Like [`destination_under`], for a copy that takes the place of the one on `leaves`: never in a rack that is more
-/// crowded than that one's is without it, and with `fill_below` (hundredths of a percent) only where the disk
-/// stays below that, all that is under way counted.
+/// Like [`choose_destination_with_load`], for moving a replica. The destination rack may not have
+/// more replicas than the source rack has after the move. `fill_below` limits the destination's
+/// utilization, in hundredths of a percent, including transfers in flight.
 ///
 /// # Errors
-/// With the reason, when there is none.
-pub fn elsewhere(
+/// Returns a deferral if no fileserver is eligible.
+pub fn choose_move_destination(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
-    (leaves, fill_below): (FileserverId, Option<u128>),
-    pressure: &dyn Pressure,
+    (moved_from, fill_below): (FileserverId, Option<u128>),
+    in_flight: &dyn InFlightLoad,
     seed: u64,
 ) -> Result<FileserverId, Deferral> {
-    let wish = Wish::instead_of(fleet, repository, bytes, leaves, fill_below);
-    choose(fleet, &wish, pressure, &mut Draw::new(seed))
+    let request = PlacementRequest::for_move(fleet, repository, bytes, moved_from, fill_below);
+    choose(fleet, &request, in_flight, &mut WeightedSampler::new(seed))
 }
 
-/// Whether one fileserver may take the copy that takes the place of another, its having a replica that was never
-/// finished aside.
+/// Checks whether a fileserver is a valid destination for a move, ignoring any unfinished replica
+/// on it.
 ///
 /// # Errors
-/// With the reason, when it may not.
-pub fn may_take_instead(
+/// Returns a deferral if it is not.
+pub fn check_move_destination(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
-    (leaves, fill_below): (FileserverId, Option<u128>),
-    pressure: &dyn Pressure,
+    (moved_from, fill_below): (FileserverId, Option<u128>),
+    in_flight: &dyn InFlightLoad,
     id: FileserverId,
 ) -> Result<(), Deferral> {
-    let mut wish = Wish::instead_of(fleet, repository, bytes, leaves, fill_below);
-    wish.holders = BTreeSet::from([leaves]);
-    may(fleet, &wish, pressure, id)
+    let mut request = PlacementRequest::for_move(fleet, repository, bytes, moved_from, fill_below);
+    request.holders = BTreeSet::from([moved_from]);
+    check_eligible(fleet, &request, in_flight, id)
 }
 
-/// Whether one fileserver may take one more copy, its having a replica that was never finished aside.
+/// Checks whether a fileserver can take an additional replica, ignoring any unfinished replica on
+/// it.
 ///
 /// # Errors
-/// With the reason, when it may not.
-pub fn may_take(
+/// Returns a deferral if it cannot.
+pub fn check_destination(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
     new_rack: bool,
-    pressure: &dyn Pressure,
+    in_flight: &dyn InFlightLoad,
     id: FileserverId,
 ) -> Result<(), Deferral> {
-    let mut wish = Wish::one_more(fleet, repository, bytes, new_rack);
-    wish.holders.clear();
-    may(fleet, &wish, pressure, id)
+    let mut request = PlacementRequest::additional_replica(fleet, repository, bytes, new_rack);
+    request.holders.clear();
+    check_eligible(fleet, &request, in_flight, id)
 }
 
-fn may(fleet: &FleetView, wish: &Wish, pressure: &dyn Pressure, id: FileserverId) -> Result<(), Deferral> {
-    let fileserver = fleet.fileservers.get(&id).ok_or_else(|| refusal(wish, &[Cause::NotServing]))?;
-    wish.refuses(fleet, pressure, fileserver).map_or(Ok(()), |cause| Err(refusal(wish, &[cause])))
+fn check_eligible(fleet: &FleetView, request: &PlacementRequest, in_flight: &dyn InFlightLoad, id: FileserverId) -> Result<(), Deferral> {
+    let fileserver = fleet.fileservers.get(&id).ok_or_else(|| to_deferral(request, &[ExclusionCause::NotServing]))?;
+    request.exclusion_cause(fleet, in_flight, fileserver).map_or(Ok(()), |cause| Err(to_deferral(request, &[cause])))
 }
 
-/// Whether a rack is as good as any other that could take the copy now.
+/// Returns whether no eligible fileserver is in a rack with fewer replicas than that of `id`.
 #[must_use]
 pub fn is_best_rack(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
-    pressure: &dyn Pressure,
+    in_flight: &dyn InFlightLoad,
     id: FileserverId,
 ) -> bool {
-    let wish = Wish::one_more(fleet, repository, bytes, false);
-    let crowd = |one: &Fileserver| wish.racks.get(&one.rack_id).copied().unwrap_or(0);
+    let request = PlacementRequest::additional_replica(fleet, repository, bytes, false);
+    let rack_replicas = |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
     let best =
-        fleet.fileservers.values().filter(|one| wish.refuses(fleet, pressure, one).is_none()).map(crowd);
-    fleet.fileservers.get(&id).is_some_and(|one| best.min().is_none_or(|least| crowd(one) <= least))
+        fleet.fileservers.values().filter(|server| request.exclusion_cause(fleet, in_flight, server).is_none()).map(rack_replicas);
+    fleet.fileservers.get(&id).is_some_and(|server| best.min().is_none_or(|fewest| rack_replicas(server) <= fewest))
 }
 
-/// The fileserver of a copy that was to leave and may stay, as the one more that is needed: good, in the least crowded
-/// rack, and in none that is more crowded than another where a copy could be made. It is there already, so no room is
-/// asked for. `new_rack`: only a rack without a countable copy will do.
+/// Finds a healthy leaving replica that can be retained instead of creating a new one. Its rack
+/// must be at least as good as any eligible destination's. It needs no free space. `new_rack`
+/// requires a rack without a countable replica.
 #[must_use]
-pub fn staying(
+pub fn find_retainable_replica(
     fleet: &FleetView,
     repository: &RepositoryView,
     bytes: i64,
     new_rack: bool,
-    pressure: &dyn Pressure,
+    in_flight: &dyn InFlightLoad,
 ) -> Option<FileserverId> {
-    let racks = fleet.racks_of(repository);
-    let crowd = |one: &Fileserver| racks.get(&one.rack_id).copied().unwrap_or(0);
+    let racks = fleet.replicas_per_rack(repository);
+    let rack_replicas = |server: &Fileserver| racks.get(&server.rack_id).copied().unwrap_or(0);
     let leaving = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Leaving);
-    let one = leaving
-        .filter(|replica| repository.is_definitive(replica))
+    let server = leaving
+        .filter(|replica| repository.is_authoritative(replica))
         .filter_map(|replica| fleet.fileservers.get(&replica.fileserver_id))
-        .filter(|one| one.counts && one.intent == Intent::Serve && answers(one))
-        .min_by_key(|one| (crowd(one), one.id))?;
+        .filter(|server| server.counts_for_replication && server.intent == Intent::Serve && is_available(server))
+        .min_by_key(|server| (rack_replicas(server), server.id))?;
     let fits =
-        if new_rack { crowd(one) == 0 } else { is_best_rack(fleet, repository, bytes, pressure, one.id) };
-    fits.then_some(one.id)
+        if new_rack { rack_replicas(server) == 0 } else { is_best_rack(fleet, repository, bytes, in_flight, server.id) };
+    fits.then_some(server.id)
 }
 
-/// Fileservers for all copies of a new repository, at most one in each rack while racks suffice; fewer than `wanted`
-/// where there are no more, best first.
+/// Chooses fileservers for a new repository, best first and in distinct racks where possible.
+/// Returns fewer than requested if there are not enough.
 #[must_use]
-pub fn new_repository(fleet: &FleetView, wanted: u32, bytes: i64, seed: u64) -> Vec<FileserverId> {
-    rest_of_new(fleet, Vec::new(), wanted, bytes, seed)
+pub fn place_new_repository(fleet: &FleetView, replication_factor: u32, bytes: i64, seed: u64) -> Vec<FileserverId> {
+    complete_placement(fleet, Vec::new(), replication_factor, bytes, seed)
 }
 
-/// Like [`new_repository`], where some of the fileservers are chosen already: they stay, and others join them.
+/// Like [`place_new_repository`], but extends an existing selection.
 #[must_use]
-pub fn rest_of_new(
+pub fn complete_placement(
     fleet: &FleetView,
     mut chosen: Vec<FileserverId>,
-    wanted: u32,
+    replication_factor: u32,
     bytes: i64,
     seed: u64,
 ) -> Vec<FileserverId> {
-    let mut draw = Draw::new(seed);
-    let mut wish = Wish::of_new(chosen.iter().copied().collect(), bytes);
+    let mut sampler = WeightedSampler::new(seed);
+    let mut request = PlacementRequest::for_new_repository(chosen.iter().copied().collect(), bytes);
     for fileserver in chosen.iter().filter_map(|id| fleet.fileservers.get(id)) {
-        *wish.racks.entry(fileserver.rack_id).or_insert(0) += 1;
+        *request.racks.entry(fileserver.rack_id).or_insert(0) += 1;
     }
-    while chosen.len() < wanted as usize {
-        let Ok(id) = choose(fleet, &wish, &Calm, &mut draw) else { break };
+    while chosen.len() < replication_factor as usize {
+        let Ok(id) = choose(fleet, &request, &NoLoad, &mut sampler) else { break };
         if let Some(fileserver) = fleet.fileservers.get(&id) {
-            *wish.racks.entry(fileserver.rack_id).or_insert(0) += 1;
+            *request.racks.entry(fileserver.rack_id).or_insert(0) += 1;
         }
-        wish.holders.insert(id);
+        request.holders.insert(id);
         chosen.push(id);
     }
     chosen
 }
 
-/// Why no fileserver beside those chosen takes a copy of a new repository; `None` where one does.
+/// Returns why no further fileserver can take a replica of a new repository, or `None` if one can.
 #[must_use]
-pub fn missing_place(fleet: &FleetView, chosen: &[FileserverId], bytes: i64) -> Option<Deferral> {
+pub fn explain_shortfall(fleet: &FleetView, chosen: &[FileserverId], bytes: i64) -> Option<Deferral> {
     let holders = chosen.iter().copied().collect();
-    let wish = Wish::of_new(holders, bytes);
-    choose(fleet, &wish, &Calm, &mut Draw::new(0)).err()
+    let request = PlacementRequest::for_new_repository(holders, bytes);
+    choose(fleet, &request, &NoLoad, &mut WeightedSampler::new(0)).err()
 }
 
-impl Wish {
-    fn one_more(fleet: &FleetView, repository: &RepositoryView, bytes: i64, new_rack: bool) -> Self {
+impl PlacementRequest {
+    fn additional_replica(fleet: &FleetView, repository: &RepositoryView, bytes: i64, new_rack: bool) -> Self {
         Self {
             holders: repository.replicas.iter().map(|replica| replica.fileserver_id).collect(),
-            racks: fleet.racks_of(repository),
+            racks: fleet.replicas_per_rack(repository),
             bytes: bytes.max(1),
             new_rack,
-            instead: None,
+            move_constraints: None,
         }
     }
 
-    fn instead_of(
+    fn for_move(
         fleet: &FleetView,
         repository: &RepositoryView,
         bytes: i64,
-        leaves: FileserverId,
+        moved_from: FileserverId,
         fill_below: Option<u128>,
     ) -> Self {
-        let mut wish = Self::one_more(fleet, repository, bytes, false);
-        let rack = fleet.fileservers.get(&leaves).filter(|one| one.counts).map(|one| one.rack_id);
-        let mut crowd = 0;
-        if let Some(count) = rack.and_then(|rack| wish.racks.get_mut(&rack)) {
+        let mut request = Self::additional_replica(fleet, repository, bytes, false);
+        let rack = fleet.fileservers.get(&moved_from).filter(|server| server.counts_for_replication).map(|server| server.rack_id);
+        let mut rack_replicas = 0;
+        if let Some(count) = rack.and_then(|rack| request.racks.get_mut(&rack)) {
             *count = count.saturating_sub(1);
-            crowd = *count;
+            rack_replicas = *count;
         }
-        wish.instead = Some(Instead { crowd, fill_below });
-        wish
+        request.move_constraints = Some(MoveConstraints { rack_replicas, fill_below });
+        request
     }
 
-    fn of_new(holders: BTreeSet<FileserverId>, bytes: i64) -> Self {
-        Self { holders, racks: BTreeMap::new(), bytes: bytes.max(1), new_rack: false, instead: None }
+    fn for_new_repository(holders: BTreeSet<FileserverId>, bytes: i64) -> Self {
+        Self { holders, racks: BTreeMap::new(), bytes: bytes.max(1), new_rack: false, move_constraints: None }
     }
 
-    /// The first reason against a fileserver, in the order in which a person would name them.
-    fn refuses(&self, fleet: &FleetView, pressure: &dyn Pressure, one: &Fileserver) -> Option<Cause> {
-        if self.holders.contains(&one.id) {
-            return Some(Cause::Holds);
+    /// Returns the first reason to exclude a fileserver, in order of relevance to an operator.
+    fn exclusion_cause(&self, fleet: &FleetView, in_flight: &dyn InFlightLoad, server: &Fileserver) -> Option<ExclusionCause> {
+        if self.holders.contains(&server.id) {
+            return Some(ExclusionCause::HasReplica);
         }
-        if let Some(cause) = unfit(one) {
+        if let Some(cause) = ineligibility(server) {
             return Some(cause);
         }
-        let crowd = self.racks.get(&one.rack_id).copied().unwrap_or(0);
-        if (self.new_rack && crowd > 0) || self.instead.is_some_and(|other| crowd > other.crowd) {
-            return Some(Cause::InRack);
+        let rack_replicas = self.racks.get(&server.rack_id).copied().unwrap_or(0);
+        if (self.new_rack && rack_replicas > 0) || self.move_constraints.is_some_and(|constraints| rack_replicas > constraints.rack_replicas) {
+            return Some(ExclusionCause::RackOccupied);
         }
-        let room = fleet.room(one).saturating_sub(pressure.arriving(one.id)).max(0);
-        if room < self.bytes {
-            return Some(Cause::NoRoom(room));
+        let free_bytes = fleet.available_bytes(server).saturating_sub(in_flight.incoming_bytes(server.id)).max(0);
+        if free_bytes < self.bytes {
+            return Some(ExclusionCause::NoSpace(free_bytes));
         }
-        let ceiling = self.instead.and_then(|other| other.fill_below)?;
-        (self.fill(fleet, pressure, one) >= ceiling).then_some(Cause::NoEmptier)
+        let ceiling = self.move_constraints.and_then(|constraints| constraints.fill_below)?;
+        (self.utilization(fleet, in_flight, server) >= ceiling).then_some(ExclusionCause::AboveTarget)
     }
 
-    /// How full a fileserver would be with the copy and all that is under way, in hundredths of a percent.
-    fn fill(&self, fleet: &FleetView, pressure: &dyn Pressure, one: &Fileserver) -> u128 {
-        let load = fleet.load(one) + i128::from(pressure.arriving(one.id)) + i128::from(self.bytes);
-        load.max(0).unsigned_abs() * 10_000 / u128::from(one.capacity.unsigned_abs()).max(1)
+    /// Returns the utilization with this replica and all transfers in flight, in hundredths of a
+    /// percent.
+    fn utilization(&self, fleet: &FleetView, in_flight: &dyn InFlightLoad, server: &Fileserver) -> u128 {
+        let load = fleet.projected_usage(server) + i128::from(in_flight.incoming_bytes(server.id)) + i128::from(self.bytes);
+        load.max(0).unsigned_abs() * 10_000 / u128::from(server.capacity.unsigned_abs()).max(1)
     }
 }
 
 fn choose(
     fleet: &FleetView,
-    wish: &Wish,
-    pressure: &dyn Pressure,
-    draw: &mut Draw,
+    request: &PlacementRequest,
+    in_flight: &dyn InFlightLoad,
+    sampler: &mut WeightedSampler,
 ) -> Result<FileserverId, Deferral> {
-    let (mut able, mut causes) = (Vec::new(), Vec::new());
+    let (mut eligible, mut causes) = (Vec::new(), Vec::new());
     for fileserver in fleet.fileservers.values() {
-        match wish.refuses(fleet, pressure, fileserver) {
-            None => able.push(fileserver),
+        match request.exclusion_cause(fleet, in_flight, fileserver) {
+            None => eligible.push(fileserver),
             Some(cause) => causes.push(cause),
         }
     }
-    let crowd = |one: &Fileserver| wish.racks.get(&one.rack_id).copied().unwrap_or(0);
-    let least = able.iter().map(|one| crowd(one)).min().ok_or_else(|| refusal(wish, &causes))?;
-    able.retain(|one| crowd(one) == least);
-    // A limit passes; a copy in a crowded rack stays. So limits choose among the best racks only.
-    let free: Vec<&Fileserver> = able.iter().filter(|one| !pressure.is_barred(one)).copied().collect();
-    least_full(fleet, wish, pressure, &free, draw).ok_or_else(|| {
-        let barred = able.iter().find_map(|one| pressure.barred(one.id));
-        barred.unwrap_or_else(|| refusal(wish, &causes))
+    let rack_replicas = |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
+    let fewest = eligible.iter().map(|server| rack_replicas(server)).min().ok_or_else(|| to_deferral(request, &causes))?;
+    eligible.retain(|server| rack_replicas(server) == fewest);
+    // Limits are temporary but a poor rack choice is permanent, so apply limits only within the
+    // best racks.
+    let unthrottled: Vec<&Fileserver> = eligible.iter().filter(|server| !in_flight.is_at_limit(server)).copied().collect();
+    least_utilized(fleet, request, in_flight, &unthrottled, sampler).ok_or_else(|| {
+        let throttled = eligible.iter().find_map(|server| in_flight.limit_deferral(server.id));
+        throttled.unwrap_or_else(|| to_deferral(request, &causes))
     })
 }
 
-/// The least full after the reservation, of a few that are drawn with their capacity as their weight.
-fn least_full(
+/// Samples a few candidates weighted by capacity and returns the least utilized after the
+/// reservation.
+fn least_utilized(
     fleet: &FleetView,
-    wish: &Wish,
-    pressure: &dyn Pressure,
-    able: &[&Fileserver],
-    draw: &mut Draw,
+    request: &PlacementRequest,
+    in_flight: &dyn InFlightLoad,
+    eligible: &[&Fileserver],
+    sampler: &mut WeightedSampler,
 ) -> Option<FileserverId> {
-    // What levels disks goes where most is lacking; what is new goes everywhere, by capacity.
-    let ceiling = wish.instead.and_then(|other| other.fill_below);
-    let lacking = |one: &Fileserver| {
-        ceiling.map_or(1, |fill| fill.saturating_sub(wish.fill(fleet, pressure, one)).max(1))
+    // Rebalancing favours fileservers furthest below the target. New replicas are spread by
+    // capacity.
+    let ceiling = request.move_constraints.and_then(|constraints| constraints.fill_below);
+    let headroom = |server: &Fileserver| {
+        ceiling.map_or(1, |utilization| utilization.saturating_sub(request.utilization(fleet, in_flight, server)).max(1))
     };
-    let weights: Vec<u128> = able
+    let weights: Vec<u128> = eligible
         .iter()
-        .map(|one| {
-            u128::from(one.capacity.unsigned_abs()) * u128::from(one.weight.unsigned_abs()) * lacking(one)
+        .map(|server| {
+            u128::from(server.capacity.unsigned_abs()) * u128::from(server.weight.unsigned_abs()) * headroom(server)
         })
         .collect();
-    // In whole hundredths: a smaller difference is none, and chance spreads what comes.
-    let fill = |one: &Fileserver| wish.fill(fleet, pressure, one) / 100;
-    let drawn = draw.without_replacement(&weights, CANDIDATES);
-    drawn.into_iter().map(|index| able[index]).min_by_key(|one| fill(one)).map(|one| one.id)
+    // Compare whole percentages, so that near ties are broken at random.
+    let utilization = |server: &Fileserver| request.utilization(fleet, in_flight, server) / 100;
+    let sampled = sampler.without_replacement(&weights, SAMPLE_SIZE);
+    sampled.into_iter().map(|index| eligible[index]).min_by_key(|server| utilization(server)).map(|server| server.id)
 }
 
-/// What people are told: room, if that alone was missing somewhere; else each cause with its count.
-fn refusal(wish: &Wish, causes: &[Cause]) -> Deferral {
-    let rooms =
-        causes.iter().filter_map(|cause| if let Cause::NoRoom(room) = cause { Some(*room) } else { None });
-    if let Some(placeable) = rooms.max() {
-        return Deferral::NotEnoughSpace { needed: wish.bytes, placeable };
+/// Builds the deferral: lack of space if that alone excluded some fileserver, otherwise a count per
+/// cause.
+fn to_deferral(request: &PlacementRequest, causes: &[ExclusionCause]) -> Deferral {
+    let free_sizes =
+        causes.iter().filter_map(|cause| if let ExclusionCause::NoSpace(free_bytes) = cause { Some(*free_bytes) } else { None });
+    if let Some(placeable) = free_sizes.max() {
+        return Deferral::NotEnoughSpace { needed: request.bytes, placeable };
     }
-    let mut counted: BTreeMap<Cause, u32> = BTreeMap::new();
+    let mut counts: BTreeMap<ExclusionCause, u32> = BTreeMap::new();
     for cause in causes {
-        *counted.entry(*cause).or_insert(0) += 1;
+        *counts.entry(*cause).or_insert(0) += 1;
     }
-    let causes = counted.into_iter().map(|(cause, count)| (cause.words().to_owned(), count)).collect();
+    let causes = counts.into_iter().map(|(cause, count)| (cause.description().to_owned(), count)).collect();
     Deferral::NoDestination { causes }
 }
 

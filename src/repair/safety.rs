@@ -1,40 +1,41 @@
-//! What forbids taking a copy away, from what SQL remembers. Pure.
+//! Safety checks for removing a replica, based on database state. No I/O.
 //!
-//! A removal needs at least as many *other* copies as are wanted, each countable, holding the
-//! definitive checksum, compared with its disk, on a fileserver that answers. This is asked when
-//! it is planned; the worker asks those copies' agents again before it marks anything.
+//! The *other* replicas must meet the replication factor. Each must be countable, verified,
+//! reachable and have the authoritative checksum. This check runs during planning, and the worker
+//! confirms with those replicas' agents before changing anything.
 
-use super::view::{FleetView, RepositoryView, answers};
+use super::view::{FleetView, RepositoryView, is_available};
 use crate::model::finding::Deferral;
 use crate::model::fleet::{Replica, ReplicaState, quorum};
 use crate::model::id::FileserverId;
 
-/// Whether a replica may be the reason why another can go: it stays, it counts, and it is known to be good.
+/// Returns whether a replica counts towards the safe removal of another: it must be live,
+/// countable, verified and healthy.
 #[must_use]
-pub fn vouches(fleet: &FleetView, repository: &RepositoryView, replica: &Replica) -> bool {
+pub fn is_verified_healthy(fleet: &FleetView, repository: &RepositoryView, replica: &Replica) -> bool {
     replica.state == ReplicaState::Live
-        && repository.is_definitive(replica)
+        && repository.is_authoritative(replica)
         && replica.verified_at.is_some()
-        && fleet.fileservers.get(&replica.fileserver_id).is_some_and(|one| one.counts && answers(one))
+        && fleet.fileservers.get(&replica.fileserver_id).is_some_and(|fileserver| fileserver.counts_for_replication && is_available(fileserver))
 }
 
-/// Whether the replica on a fileserver can be spared.
+/// Checks whether the replica on a fileserver can be removed safely.
 ///
 /// # Errors
-/// With the reason, when it cannot.
-pub fn may_remove(
+/// Returns a deferral if it cannot.
+pub fn check_removal(
     fleet: &FleetView,
     repository: &RepositoryView,
     from: FileserverId,
 ) -> Result<(), Deferral> {
-    let others = repository.replicas.iter().filter(|one| one.fileserver_id != from);
-    let good = others.filter(|one| vouches(fleet, repository, one)).count();
-    let (good, wanted) = (u32::try_from(good).unwrap_or(u32::MAX), repository.repository.wanted);
-    if good < quorum(repository.repository.seats) {
+    let others = repository.replicas.iter().filter(|replica| replica.fileserver_id != from);
+    let healthy = others.filter(|replica| is_verified_healthy(fleet, repository, replica)).count();
+    let (healthy, replication_factor) = (u32::try_from(healthy).unwrap_or(u32::MAX), repository.repository.replication_factor);
+    if healthy < quorum(repository.repository.voter_count) {
         return Err(Deferral::QuorumAtRisk);
     }
-    if good < wanted {
-        return Err(Deferral::CopyNeeded { others: good, wanted });
+    if healthy < replication_factor {
+        return Err(Deferral::ReplicaNeeded { others: healthy, replication_factor });
     }
     Ok(())
 }
@@ -46,54 +47,55 @@ mod tests {
     use crate::model::fleet::{Health, Intent};
     use crate::repair::testing::{fleet, repository};
 
-    /// Five fileservers with a copy each of a repository that wants three; the fifth copy is to go.
-    fn scene() -> (FleetView, RepositoryView) {
+    /// Builds five fileservers and four replicas with replication factor 3. The replica on
+    /// fileserver 5 is to be removed.
+    fn fixture() -> (FleetView, RepositoryView) {
         (fleet(5, 5), repository(1, &[1, 2, 3, 5]))
     }
 
-    const GOING: FileserverId = FileserverId(5);
+    const TO_REMOVE: FileserverId = FileserverId(5);
 
     #[test]
-    fn a_copy_goes_only_when_the_wanted_number_of_others_is_known_to_be_good() {
-        let (fleet, view) = scene();
-        assert_eq!(may_remove(&fleet, &view, GOING), Ok(()));
+    fn removal_requires_enough_healthy_replicas() {
+        let (fleet, view) = fixture();
+        assert_eq!(check_removal(&fleet, &view, TO_REMOVE), Ok(()));
         let two = repository(1, &[1, 2, 5]);
-        assert_eq!(may_remove(&fleet, &two, GOING), Err(Deferral::CopyNeeded { others: 2, wanted: 3 }));
+        assert_eq!(check_removal(&fleet, &two, TO_REMOVE), Err(Deferral::ReplicaNeeded { others: 2, replication_factor: 3 }));
         let one = repository(1, &[1, 5]);
-        assert_eq!(may_remove(&fleet, &one, GOING), Err(Deferral::QuorumAtRisk));
+        assert_eq!(check_removal(&fleet, &one, TO_REMOVE), Err(Deferral::QuorumAtRisk));
     }
 
     #[test]
-    fn every_single_doubt_about_another_copy_is_a_veto() {
-        type Doubt = fn(&mut FleetView, &mut RepositoryView);
-        let doubts: [(&str, Doubt); 9] = [
+    fn any_fault_in_remaining_replica_blocks_removal() {
+        type Fault = fn(&mut FleetView, &mut RepositoryView);
+        let faults: [(&str, Fault); 9] = [
             ("leaving", |_, view| view.replicas[0].state = ReplicaState::Leaving),
-            ("being made", |_, view| view.replicas[0].state = ReplicaState::Creating),
+            ("being created", |_, view| view.replicas[0].state = ReplicaState::Creating),
             ("being removed", |_, view| view.replicas[0].state = ReplicaState::Removing),
             ("out of sync", |_, view| view.replicas[0].in_sync = false),
-            ("another checksum", |_, view| {
+            ("different checksum", |_, view| {
                 view.replicas[0].checksum = Some(Checksum { key: 1, sum: [9; 32] });
             }),
             ("never verified", |_, view| view.replicas[0].verified_at = None),
-            ("on a fileserver that does not count", |fleet, _| at(fleet, 1).counts = false),
-            ("on a silent fileserver", |fleet, _| at(fleet, 1).health = Health::Suspect),
-            ("below an empty root", |fleet, _| at(fleet, 1).empty_since = Some(1)),
+            ("on a fileserver that does not count", |fleet, _| fileserver_mut(fleet, 1).counts_for_replication = false),
+            ("on an unreachable fileserver", |fleet, _| fileserver_mut(fleet, 1).health = Health::Suspect),
+            ("on an empty root", |fleet, _| fileserver_mut(fleet, 1).empty_since = Some(1)),
         ];
-        for (name, doubt) in doubts {
-            let (mut fleet, mut view) = scene();
-            doubt(&mut fleet, &mut view);
-            assert!(may_remove(&fleet, &view, GOING).is_err(), "{name}");
+        for (name, inject) in faults {
+            let (mut fleet, mut view) = fixture();
+            inject(&mut fleet, &mut view);
+            assert!(check_removal(&fleet, &view, TO_REMOVE).is_err(), "{name}");
         }
     }
 
     #[test]
-    fn a_quiesced_fileserver_counts_and_its_copies_vouch() {
-        let (mut fleet, view) = scene();
-        at(&mut fleet, 1).intent = Intent::Quiesce;
-        assert_eq!(may_remove(&fleet, &view, GOING), Ok(()));
+    fn replicas_on_quiesced_fileserver_count() {
+        let (mut fleet, view) = fixture();
+        fileserver_mut(&mut fleet, 1).intent = Intent::Quiesce;
+        assert_eq!(check_removal(&fleet, &view, TO_REMOVE), Ok(()));
     }
 
-    fn at(fleet: &mut FleetView, id: i64) -> &mut crate::model::fleet::Fileserver {
+    fn fileserver_mut(fleet: &mut FleetView, id: i64) -> &mut crate::model::fleet::Fileserver {
         fleet.fileservers.get_mut(&FileserverId(id)).unwrap()
     }
 }

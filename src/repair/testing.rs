@@ -1,22 +1,22 @@
-//! Small fleets for tests: a builder that states only what matters to the test.
+//! Test fixtures for small fleets.
 
-use super::file::{Deadline, Repair, Retry, Throttle, subject_of};
+use super::file::{ProgressDeadline, Repair, RetryPolicy, Throttle, subject_of};
 use super::view::{FleetView, RepositoryView};
 use crate::model::attempt::{Attempt, AttemptState, Plan, Step};
 use crate::model::checksum::Checksum;
-use crate::model::finding::{Finding, FindingState, Hints, Lane, Subject};
+use crate::model::finding::{Finding, FindingState, PlanHints, PriorityClass, Subject};
 use crate::model::fleet::{Fileserver, Health, Intent, ObjectFormat, Replica, ReplicaState, Repository};
 use crate::model::goal::SubjectKind;
 use crate::model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
 
-/// A fleet of `fileservers` spread over `racks` in turn: fileserver n stands in rack 1 + (n − 1) mod racks.
+/// Builds a fleet with round-robin racks: fileserver n is in rack 1 + (n − 1) mod `racks`.
 #[must_use]
 pub fn fleet(racks: i64, fileservers: i64) -> FleetView {
-    let one = |id: i64| (FileserverId(id), fileserver(id, 1 + (id - 1) % racks));
-    FleetView { fileservers: (1..=fileservers).map(one).collect(), fill_limit: 90, ..FleetView::default() }
+    let entry = |id: i64| (FileserverId(id), fileserver(id, 1 + (id - 1) % racks));
+    FleetView { fileservers: (1..=fileservers).map(entry).collect(), fill_limit: 90, ..FleetView::default() }
 }
 
-/// One fileserver that serves, is online, and has 600 of 1,000 bytes free.
+/// Builds a serving, online fileserver with 600 of 1,000 bytes free.
 #[must_use]
 pub fn fileserver(id: i64, rack: i64) -> Fileserver {
     Fileserver {
@@ -29,7 +29,7 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
         health: Health::Online,
         health_since: 0,
         offline_ms: 0,
-        counts: true,
+        counts_for_replication: true,
         empty_since: None,
         compared_start_id: None,
         start_id: None,
@@ -49,13 +49,13 @@ pub fn fileserver(id: i64, rack: i64) -> Fileserver {
     }
 }
 
-/// The checksum that is definitive in these fleets.
+/// Returns the authoritative checksum of the test repositories.
 #[must_use]
-pub const fn definitive() -> Checksum {
+pub const fn authoritative_checksum() -> Checksum {
     Checksum { key: 1, sum: [1; 32] }
 }
 
-/// A replica that is live and in sync.
+/// Builds a live, in-sync replica.
 #[must_use]
 pub fn replica(repository: i64, fileserver: i64) -> Replica {
     Replica {
@@ -63,17 +63,18 @@ pub fn replica(repository: i64, fileserver: i64) -> Replica {
         fileserver_id: FileserverId(fileserver),
         state: ReplicaState::Live,
         version: Some(1),
-        checksum: Some(definitive()),
+        checksum: Some(authoritative_checksum()),
         in_sync: true,
         out_of_sync_since: None,
         bytes: 10,
         verified_at: Some(0),
-        damage: None,
+        corruption: None,
         copied_from: None,
     }
 }
 
-/// A repository of 10 bytes that wants three replicas and has live ones, in sync, on these fileservers.
+/// Builds a 10-byte repository with replication factor 3 and healthy replicas on the given
+/// fileservers.
 #[must_use]
 pub fn repository(id: i64, on: &[i64]) -> RepositoryView {
     RepositoryView {
@@ -82,10 +83,10 @@ pub fn repository(id: i64, on: &[i64]) -> RepositoryView {
             name: format!("repo-{id}"),
             object_format: ObjectFormat::Sha1,
             bytes: 10,
-            wanted: 3,
-            seats: 3,
+            replication_factor: 3,
+            voter_count: 3,
             version: 1,
-            checksum: Some(definitive()),
+            checksum: Some(authoritative_checksum()),
             push_epoch: 0,
             repair_epoch: 0,
             write_lock_until: None,
@@ -95,7 +96,7 @@ pub fn repository(id: i64, on: &[i64]) -> RepositoryView {
     }
 }
 
-/// A repair with generous limits and the shipped repairs' name for its step.
+/// Builds a repair with generous limits, named like the built-in repair for its step.
 #[must_use]
 pub fn repair(step: Step) -> Repair {
     let name = match step {
@@ -108,12 +109,12 @@ pub fn repair(step: Step) -> Repair {
         Step::Resume => "resume",
         Step::Remove => "evacuate",
         Step::Purge => "purge",
-        Step::Settle => "settle",
+        Step::RecoverPush => "settle",
         Step::Exec => "tell",
     };
     Repair {
         name: name.to_owned(),
-        summary: "A repair of a test.".to_owned(),
+        summary: "Test repair.".to_owned(),
         subject: subject_of(step).unwrap_or(SubjectKind::Key),
         step,
         exec: if step == Step::Exec { vec!["/usr/bin/true".to_owned()] } else { Vec::new() },
@@ -124,13 +125,13 @@ pub fn repair(step: Step) -> Repair {
             starts_per_minute: 6_000,
             bytes_per_second: 0,
         },
-        deadline: Deadline { base_ms: 60_000, per_gib_ms: 60_000 },
-        retry: Retry { first_ms: 30_000, max_ms: 3_600_000, lock_after: 5, stuck_after: 12 },
+        deadline: ProgressDeadline { base_ms: 60_000, per_gib_ms: 60_000 },
+        retry: RetryPolicy { first_ms: 30_000, max_ms: 3_600_000, lock_after: 5, stuck_after: 12 },
         text: "".into(),
     }
 }
 
-/// A ready finding of an ordinary goal for this step.
+/// Builds a ready finding of a typical goal for this step.
 #[must_use]
 pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
     let (goal, priority) = match step {
@@ -143,18 +144,18 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
         Step::Resume => ("changes-finish", 250),
         Step::Remove => ("fileservers-evacuate", 100),
         Step::Purge => ("quarantine-purged", 10),
-        Step::Settle => ("writes-settle", 400),
+        Step::RecoverPush => ("writes-settle", 400),
         Step::Exec => ("things-told", 20),
     };
     Finding {
         id: FindingId(id),
         goal: goal.to_owned(),
-        lane: subject.fileserver().map_or(Lane::Common, Lane::Fileserver),
+        priority_class: subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver),
         subject,
         repair: Some(repair(step).name),
         priority,
         reason: None,
-        hints: Hints::default(),
+        hints: PlanHints::default(),
         evidence: serde_json::Map::new(),
         opened_at: id,
         opened_evaluation: EvaluationId(1),
@@ -166,19 +167,19 @@ pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
     }
 }
 
-/// A finding about a repository that a copy is to be made of.
+/// Builds a finding for an under-replicated repository.
 #[must_use]
-pub fn wants_copy(id: i64, repository: i64) -> Finding {
+pub fn under_replicated(id: i64, repository: i64) -> Finding {
     finding(id, Step::Replicate, Subject::Repository(RepositoryId(repository)))
 }
 
-/// A finding about a replica.
+/// Builds a finding for a replica.
 #[must_use]
-pub fn about_replica(id: i64, step: Step, repository: i64, fileserver: i64) -> Finding {
+pub fn replica_finding(id: i64, step: Step, repository: i64, fileserver: i64) -> Finding {
     finding(id, step, Subject::Replica(RepositoryId(repository), FileserverId(fileserver)))
 }
 
-/// The live attempt that an admitted plan became.
+/// Builds the queued attempt for an admitted plan.
 #[must_use]
 pub fn attempt(id: i64, finding: &Finding, plan: Plan) -> Attempt {
     Attempt {
@@ -189,7 +190,7 @@ pub fn attempt(id: i64, finding: &Finding, plan: Plan) -> Attempt {
         repair: finding.repair.clone().unwrap_or_default(),
         number: 1,
         state: AttemptState::Queued,
-        lane: finding.lane,
+        priority_class: finding.priority_class,
         priority: finding.priority,
         plan,
         epoch: 0,

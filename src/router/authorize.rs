@@ -1,24 +1,24 @@
-//! Who may read and write what: a file of tokens, a forge that is asked, or everybody.
+//! Authorizes Git clients using a token file, an external forge or anonymous access.
 //!
-//! Whoever may not read a repository is told what he is told of one that is not there. Whoever shows no credentials,
-//! or ones that nobody knows, is asked for some, in the same words for every name.
+//! A repository that the client may not read is reported as not found. Missing or unknown
+//! credentials get the same authentication challenge for every repository name.
 
 pub mod forge;
 pub mod tokens;
 
-use crate::shutdown::look_again;
+use crate::shutdown::wait_for_reload;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use forge::Forge;
+use forge::ForgeAuthorizer;
 use std::sync::Arc;
 use std::time::Duration;
-use tokens::{Token, TokenFile};
+use tokens::{ClientToken, TokenFile};
 use tokio_util::sync::CancellationToken;
 
-/// Time between two looks at the file of tokens.
-const LOOK_AGAIN: Duration = Duration::from_secs(2);
+/// Interval between checks of the token file.
+const RELOAD_INTERVAL: Duration = Duration::from_secs(2);
 
-/// What is asked for.
+/// The requested level of access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Access {
     /// Clone and fetch.
@@ -28,7 +28,7 @@ pub enum Access {
 }
 
 impl Access {
-    /// The word for it.
+    /// Returns `read` or `write`.
     #[must_use]
     pub const fn as_str(self) -> &'static str {
         match self {
@@ -38,31 +38,31 @@ impl Access {
     }
 }
 
-/// What a client shows: the header as it came, and the secret in it.
+/// A client's `Authorization` header and the secret in it.
 #[derive(Clone, PartialEq, Eq)]
-pub struct Credentials {
-    /// The whole header, for a forge.
+pub struct ClientCredentials {
+    /// The complete header, forwarded to the forge.
     pub header: String,
-    /// The password of Basic, or the token of Bearer.
+    /// The Basic password or the Bearer token.
     pub secret: String,
 }
 
-impl std::fmt::Debug for Credentials {
+impl std::fmt::Debug for ClientCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("Credentials { … }")
+        f.write_str("ClientCredentials { … }")
     }
 }
 
-impl Credentials {
-    /// Reads an `Authorization` header; none: it is of no kind that git sends.
+impl ClientCredentials {
+    /// Parses an `Authorization` header. Returns `None` unless it is valid Basic or Bearer.
     #[must_use]
-    pub fn read(header: &str) -> Option<Self> {
-        let (kind, rest) = header.split_once(' ')?;
+    pub fn parse(header: &str) -> Option<Self> {
+        let (scheme, rest) = header.split_once(' ')?;
         let rest = rest.trim();
-        let secret = if kind.eq_ignore_ascii_case("basic") {
+        let secret = if scheme.eq_ignore_ascii_case("basic") {
             let decoded = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
             decoded.split_once(':')?.1.to_owned()
-        } else if kind.eq_ignore_ascii_case("bearer") {
+        } else if scheme.eq_ignore_ascii_case("bearer") {
             rest.to_owned()
         } else {
             return None;
@@ -71,128 +71,128 @@ impl Credentials {
     }
 }
 
-/// What a repository is known by here.
+/// The repository for which access is requested.
 #[derive(Debug, Clone, Copy)]
-pub struct Subject<'a> {
-    /// Its name; where there is none of that name, the one that was asked for.
+pub struct AuthTarget<'a> {
+    /// The repository's name, or the requested name if it does not exist.
     pub name: &'a str,
-    /// Its number; none: there is no such repository.
+    /// Repository ID, or `None` if it does not exist.
     pub id: Option<i64>,
 }
 
-/// The answer.
+/// The result of an authorization check.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// Yes, to somebody of this name.
+pub enum AuthDecision {
+    /// Allowed, for the named user.
     Allowed(String),
-    /// No: as if it were not there.
+    /// Denied. The repository is reported as not found.
     Hidden,
-    /// He may read it and not write it.
+    /// The client may read but not write.
     ReadOnly,
-    /// Nobody knows who this is.
-    Unknown,
-    /// The forge does not answer.
-    Away,
+    /// The credentials are missing or unknown.
+    Unauthenticated,
+    /// The forge is unavailable.
+    Unavailable,
 }
 
-/// The name of somebody who shows nothing.
-const ANYBODY: &str = "anybody";
+/// User name of anonymous clients.
+const ANONYMOUS_USER: &str = "anybody";
 
-/// Decides.
+/// Authorizes Git client requests.
 #[derive(Debug)]
 pub struct Authorizer {
     anonymous: Option<Access>,
     tokens: Option<TokenFile>,
-    forge: Option<Forge>,
+    forge: Option<ForgeAuthorizer>,
 }
 
 impl Authorizer {
-    /// Tokens, a forge, everybody: any of them, or none, and then nobody may anything.
+    /// Creates an authorizer from any combination of sources. With none, all access is denied.
     #[must_use]
-    pub const fn new(anonymous: Option<Access>, tokens: Option<TokenFile>, forge: Option<Forge>) -> Self {
+    pub const fn new(anonymous: Option<Access>, tokens: Option<TokenFile>, forge: Option<ForgeAuthorizer>) -> Self {
         Self { anonymous, tokens, forge }
     }
 
-    /// Whether nobody will ever be let in.
+    /// Returns whether no source of access is configured.
     #[must_use]
-    pub const fn lets_nobody_in(&self) -> bool {
+    pub const fn denies_all(&self) -> bool {
         self.anonymous.is_none() && self.tokens.is_none() && self.forge.is_none()
     }
 
-    /// Whether this may be done.
-    pub async fn may(&self, access: Access, subject: Subject<'_>, shown: Option<&Credentials>) -> Verdict {
-        let open = self.is_open(access);
-        if let Some(shown) = shown
-            && let Some(token) = self.tokens.as_ref().and_then(|tokens| tokens.find(&shown.secret))
+    /// Authorizes a request.
+    pub async fn authorize(&self, access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> AuthDecision {
+        let anonymous_allowed = self.allows_anonymous(access);
+        if let Some(credentials) = credentials
+            && let Some(token) = self.tokens.as_ref().and_then(|tokens| tokens.find(&credentials.secret))
         {
-            return self.by_token(access, subject.name, &token);
+            return self.by_token(access, target.name, &token);
         }
-        // Everybody may: what is shown beside does not matter.
-        if open {
-            return Verdict::Allowed(ANYBODY.to_owned());
+        // With anonymous access, unknown credentials are ignored.
+        if anonymous_allowed {
+            return AuthDecision::Allowed(ANONYMOUS_USER.to_owned());
         }
         match &self.forge {
-            // There are no credentials that would do: asking for some leads nowhere.
-            None if self.tokens.is_none() && self.anonymous.is_some() => Verdict::ReadOnly,
-            None => Verdict::Unknown,
-            Some(forge) => self.by_forge(forge, access, subject, shown).await,
+            // No credentials could grant access, so do not send a challenge.
+            None if self.tokens.is_none() && self.anonymous.is_some() => AuthDecision::ReadOnly,
+            None => AuthDecision::Unauthenticated,
+            Some(forge) => self.by_forge(forge, access, target, credentials).await,
         }
     }
 
-    /// Whether everybody may.
-    fn is_open(&self, access: Access) -> bool {
-        self.anonymous.is_some_and(|may| may >= access)
+    /// Returns whether anonymous clients have this access.
+    fn allows_anonymous(&self, access: Access) -> bool {
+        self.anonymous.is_some_and(|granted| granted >= access)
     }
 
-    fn by_token(&self, access: Access, name: &str, token: &Token) -> Verdict {
+    fn by_token(&self, access: Access, name: &str, token: &ClientToken) -> AuthDecision {
         let covers = token.covers(name);
         if covers && token.access >= access {
-            return Verdict::Allowed(token.name.clone());
+            return AuthDecision::Allowed(token.name.clone());
         }
-        let reads = covers || self.is_open(Access::Read);
+        let can_read = covers || self.allows_anonymous(Access::Read);
         match access {
-            _ if self.is_open(access) => Verdict::Allowed(token.name.clone()),
-            Access::Read if reads => Verdict::Allowed(token.name.clone()),
-            Access::Write if reads => Verdict::ReadOnly,
-            _ => Verdict::Hidden,
+            _ if self.allows_anonymous(access) => AuthDecision::Allowed(token.name.clone()),
+            Access::Read if can_read => AuthDecision::Allowed(token.name.clone()),
+            Access::Write if can_read => AuthDecision::ReadOnly,
+            _ => AuthDecision::Hidden,
         }
     }
 
     async fn by_forge(
         &self,
-        forge: &Forge,
+        forge: &ForgeAuthorizer,
         access: Access,
-        subject: Subject<'_>,
-        shown: Option<&Credentials>,
-    ) -> Verdict {
-        let verdict = forge.ask(access, subject, shown).await;
-        // Git shows its credentials only when it is asked for them.
-        if verdict == Verdict::Hidden && shown.is_none() {
-            return Verdict::Unknown;
+        target: AuthTarget<'_>,
+        credentials: Option<&ClientCredentials>,
+    ) -> AuthDecision {
+        let decision = forge.authorize(access, target, credentials).await;
+        // Git sends credentials only after a challenge.
+        if decision == AuthDecision::Hidden && credentials.is_none() {
+            return AuthDecision::Unauthenticated;
         }
-        if verdict != Verdict::Hidden || access == Access::Read {
-            return verdict;
+        if decision != AuthDecision::Hidden || access == Access::Read {
+            return decision;
         }
-        // It may not be written: whether that may be said depends on whether it may be read.
-        if self.is_open(Access::Read) {
-            return Verdict::ReadOnly;
+        // The write is denied. Reveal that only if the client may read the repository.
+        if self.allows_anonymous(Access::Read) {
+            return AuthDecision::ReadOnly;
         }
-        match forge.ask(Access::Read, subject, shown).await {
-            Verdict::Allowed(_) => Verdict::ReadOnly,
-            // Nobody is told that it is not there by a forge that did not say so.
-            Verdict::Away => Verdict::Away,
-            Verdict::Hidden | Verdict::ReadOnly | Verdict::Unknown => Verdict::Hidden,
+        match forge.authorize(Access::Read, target, credentials).await {
+            AuthDecision::Allowed(_) => AuthDecision::ReadOnly,
+            // Never report not found unless the forge denied the read.
+            AuthDecision::Unavailable => AuthDecision::Unavailable,
+            AuthDecision::Hidden | AuthDecision::ReadOnly | AuthDecision::Unauthenticated => AuthDecision::Hidden,
         }
     }
 }
 
-/// Reads the file of tokens again when it changes, until stopped.
+/// Reloads the token file whenever it changes, until stopped.
 pub async fn watch(authorizer: Arc<Authorizer>, stop: CancellationToken) {
     let Some(tokens) = &authorizer.tokens else { return };
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
-            () = look_again(LOOK_AGAIN) => tokens.look(),
+            () = wait_for_reload(RELOAD_INTERVAL) => tokens.poll(),
         }
     }
 }
@@ -211,61 +211,61 @@ mod tests {
         (file, Authorizer::new(anonymous, Some(tokens), None))
     }
 
-    fn basic(secret: &str) -> Credentials {
-        Credentials::read(&format!("Basic {}", STANDARD.encode(format!("whoever:{secret}")))).unwrap()
+    fn basic(secret: &str) -> ClientCredentials {
+        ClientCredentials::parse(&format!("Basic {}", STANDARD.encode(format!("whoever:{secret}")))).unwrap()
     }
 
-    async fn ask(authorizer: &Authorizer, access: Access, name: &str, secret: Option<&str>) -> Verdict {
-        let shown = secret.map(basic);
-        authorizer.may(access, Subject { name, id: None }, shown.as_ref()).await
+    async fn check(authorizer: &Authorizer, access: Access, name: &str, secret: Option<&str>) -> AuthDecision {
+        let credentials = secret.map(basic);
+        authorizer.authorize(access, AuthTarget { name, id: None }, credentials.as_ref()).await
     }
 
     #[tokio::test]
-    async fn a_token_reads_and_writes_what_its_line_says_and_hides_the_rest() {
+    async fn token_grants_listed_access_and_hides_other_repositories() {
         let (_file, writes) = authorizer(None, "write team/*");
-        let ci = Verdict::Allowed("ci".into());
-        assert_eq!(ask(&writes, Access::Read, "team/a", Some(SECRET)).await, ci);
-        assert_eq!(ask(&writes, Access::Write, "team/a", Some(SECRET)).await, ci);
+        let ci = AuthDecision::Allowed("ci".into());
+        assert_eq!(check(&writes, Access::Read, "team/a", Some(SECRET)).await, ci);
+        assert_eq!(check(&writes, Access::Write, "team/a", Some(SECRET)).await, ci);
         for name in ["other/a", "team/a/b", "team"] {
-            assert_eq!(ask(&writes, Access::Read, name, Some(SECRET)).await, Verdict::Hidden, "{name}");
-            assert_eq!(ask(&writes, Access::Write, name, Some(SECRET)).await, Verdict::Hidden, "{name}");
+            assert_eq!(check(&writes, Access::Read, name, Some(SECRET)).await, AuthDecision::Hidden, "{name}");
+            assert_eq!(check(&writes, Access::Write, name, Some(SECRET)).await, AuthDecision::Hidden, "{name}");
         }
         let (_file, reads) = authorizer(None, "read **");
-        assert_eq!(ask(&reads, Access::Read, "any/thing", Some(SECRET)).await, ci);
-        assert_eq!(ask(&reads, Access::Write, "any/thing", Some(SECRET)).await, Verdict::ReadOnly);
+        assert_eq!(check(&reads, Access::Read, "any/thing", Some(SECRET)).await, ci);
+        assert_eq!(check(&reads, Access::Write, "any/thing", Some(SECRET)).await, AuthDecision::ReadOnly);
     }
 
     #[tokio::test]
-    async fn whoever_shows_nothing_or_nonsense_is_asked_who_he_is_whatever_the_name() {
+    async fn challenges_missing_or_unknown_credentials_for_any_name() {
         let (_file, closed) = authorizer(None, "write **");
         for name in ["there", "not-there"] {
             for access in [Access::Read, Access::Write] {
-                assert_eq!(ask(&closed, access, name, None).await, Verdict::Unknown);
-                assert_eq!(ask(&closed, access, name, Some("guess")).await, Verdict::Unknown);
+                assert_eq!(check(&closed, access, name, None).await, AuthDecision::Unauthenticated);
+                assert_eq!(check(&closed, access, name, Some("guess")).await, AuthDecision::Unauthenticated);
             }
         }
     }
 
     #[tokio::test]
-    async fn everybody_reads_where_that_is_allowed_and_nobody_writes_by_it() {
+    async fn anonymous_access_is_limited_to_configured_level() {
         let alone = Authorizer::new(Some(Access::Read), None, None);
-        assert_eq!(ask(&alone, Access::Write, "x", None).await, Verdict::ReadOnly);
+        assert_eq!(check(&alone, Access::Write, "x", None).await, AuthDecision::ReadOnly);
         let (_file, open) = authorizer(Some(Access::Read), "write team/*");
-        assert_eq!(ask(&open, Access::Read, "x", None).await, Verdict::Allowed("anybody".into()));
-        assert_eq!(ask(&open, Access::Write, "x", None).await, Verdict::Unknown);
-        assert_eq!(ask(&open, Access::Write, "x", Some(SECRET)).await, Verdict::ReadOnly);
-        assert_eq!(ask(&open, Access::Read, "x", Some(SECRET)).await, Verdict::Allowed("ci".into()));
+        assert_eq!(check(&open, Access::Read, "x", None).await, AuthDecision::Allowed("anybody".into()));
+        assert_eq!(check(&open, Access::Write, "x", None).await, AuthDecision::Unauthenticated);
+        assert_eq!(check(&open, Access::Write, "x", Some(SECRET)).await, AuthDecision::ReadOnly);
+        assert_eq!(check(&open, Access::Read, "x", Some(SECRET)).await, AuthDecision::Allowed("ci".into()));
         let (_file, home) = authorizer(Some(Access::Write), "read team/*");
-        assert_eq!(ask(&home, Access::Write, "x", None).await, Verdict::Allowed("anybody".into()));
-        assert_eq!(ask(&home, Access::Write, "x", Some(SECRET)).await, Verdict::Allowed("ci".into()));
+        assert_eq!(check(&home, Access::Write, "x", None).await, AuthDecision::Allowed("anybody".into()));
+        assert_eq!(check(&home, Access::Write, "x", Some(SECRET)).await, AuthDecision::Allowed("ci".into()));
     }
 
     #[test]
-    fn credentials_are_read_as_git_sends_them() {
-        assert_eq!(Credentials::read("Bearer abc").unwrap().secret, "abc");
+    fn parses_basic_and_bearer_credentials() {
+        assert_eq!(ClientCredentials::parse("Bearer abc").unwrap().secret, "abc");
         assert_eq!(basic("x:y").secret, "x:y");
-        for wrong in ["", "Basic", "Basic %%%", "Digest x", "Negotiate abc"] {
-            assert!(Credentials::read(wrong).is_none(), "{wrong}");
+        for invalid in ["", "Basic", "Basic %%%", "Digest x", "Negotiate abc"] {
+            assert!(ClientCredentials::parse(invalid).is_none(), "{invalid}");
         }
         assert!(!format!("{:?}", basic("hidden")).contains("hidden"));
     }

@@ -1,204 +1,206 @@
-//! Repositories that their first push makes, where routers may: placed as any new one, empty on a quorum of fileservers,
-//! and there only then. Whatever becomes of the push, the repository stays.
+//! Creates a repository on its first push, if enabled. It is placed like any new repository and
+//! becomes visible once a quorum of empty replicas exists. It remains even if the push fails.
 //!
-//! Two that are pushed to for the first time at once are one: a name has one plan.
+//! Concurrent first pushes create a single repository, because a name has only one import plan.
 
 use crate::database::repositories::{self, Import};
 use crate::database::{self, Database, DatabaseError, audit, fileservers};
-use crate::fleet::Agents;
-use crate::model::chance::Chance;
+use crate::fleet::AgentClient;
+use crate::model::rng::Rng;
 use crate::model::checksum::Checksum;
 use crate::model::fleet::{Fileserver, ObjectFormat, is_repository_name, quorum};
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::FileserverId;
 use crate::repair::placement;
 use crate::repair::view::FleetView;
 use futures::future::join_all;
 use std::sync::Arc;
 
-/// What repositories are made with.
+/// Creates repositories on first push.
 #[derive(Debug)]
-pub struct Creator {
-    /// Where they are remembered.
+pub struct RepositoryCreator {
+    /// The metadata database.
     pub database: Database,
-    /// Who makes the copies.
-    pub agents: Agents,
-    /// Copies of each; 0: none is made.
-    pub copies: u32,
-    /// Percent of a disk that new copies may fill.
+    /// Agent client for creating the replicas.
+    pub agents: AgentClient,
+    /// Replication factor of new repositories. 0 disables auto-creation.
+    pub replication_factor: u32,
+    /// Maximum disk utilization for new replicas, in percent.
     pub fill_limit: i64,
-    /// Spreads equals.
-    pub chance: Arc<Chance>,
+    /// Source of placement seeds.
+    pub rng: Arc<Rng>,
 }
 
-/// Why there is none now.
+/// Why a repository could not be created.
 #[derive(Debug, thiserror::Error)]
 pub enum CreateError {
-    /// No repository can have this name.
-    #[error("no repository can be called {0:?}")]
-    Name(String),
-    /// It would get the clones and pushes of the repository whose name lacks the ending.
-    #[error("a push makes no repository {0:?}: that is the address of the one without .git")]
-    Address(String),
-    /// Too few fileservers take or have a copy.
-    #[error("{have} of {copies} copies can be made now, {needed} must be: try again")]
-    TooFew {
-        /// How many.
-        have: usize,
-        /// How many are to be.
-        copies: u32,
-        /// How many must be.
+    /// The name is invalid.
+    #[error("invalid repository name {0:?}")]
+    InvalidName(String),
+    /// The name ends in `.git` and would capture the clones and pushes of the name without that
+    /// suffix.
+    #[error("cannot create repository {0:?}: it would shadow the name without .git")]
+    GitSuffix(String),
+    /// Too few fileservers accepted a replica.
+    #[error("{available} of {replication_factor} replicas can be created, {needed} required: try again")]
+    TooFewReplicas {
+        /// Number of replicas available.
+        available: usize,
+        /// The replication factor.
+        replication_factor: u32,
+        /// The write quorum.
         needed: u32,
     },
-    /// Its content is on its way.
-    #[error("{0} is being imported: try again when that has ended")]
-    Imported(String),
-    /// The engine failed.
-    #[error("the database is away: nothing can be made now")]
+    /// An import with this name is in progress.
+    #[error("{0} is being imported: try again when the import has finished")]
+    ImportInProgress(String),
+    /// A database operation failed.
+    #[error("cannot create the repository: the database is down")]
     Database(#[from] DatabaseError),
 }
 
-impl Creator {
-    /// Whether a push to what is not there may make it.
+impl RepositoryCreator {
+    /// Returns whether auto-creation is enabled.
     #[must_use]
-    pub const fn may(&self) -> bool {
-        self.copies > 0
+    pub const fn is_enabled(&self) -> bool {
+        self.replication_factor > 0
     }
 
-    /// Whether a push may make a repository of this name.
+    /// Validates a name for auto-creation.
     ///
     /// # Errors
-    /// [`CreateError::Name`] or [`CreateError::Address`].
-    pub fn check(name: &str) -> Result<(), CreateError> {
+    /// [`CreateError::InvalidName`] or [`CreateError::GitSuffix`].
+    pub fn validate_name(name: &str) -> Result<(), CreateError> {
         if name.strip_suffix(".git").is_some() {
-            return Err(CreateError::Address(name.to_owned()));
+            return Err(CreateError::GitSuffix(name.to_owned()));
         }
-        if is_repository_name(name) { Ok(()) } else { Err(CreateError::Name(name.to_owned())) }
+        if is_repository_name(name) { Ok(()) } else { Err(CreateError::InvalidName(name.to_owned())) }
     }
 
-    /// Makes an empty repository. One that somebody else made meanwhile is as good.
+    /// Creates an empty repository. Also succeeds if it was created concurrently.
     ///
     /// # Errors
-    /// As [`CreateError`].
+    /// See [`CreateError`].
     pub async fn create(&self, name: &str, who: &str) -> Result<(), CreateError> {
-        Self::check(name)?;
-        let all = fileservers::all(&self.database).await?;
-        let chosen = self.places(&all, Vec::new(), self.copies);
-        enough(chosen.len(), self.copies)?;
+        Self::validate_name(name)?;
+        let fleet = fileservers::all(&self.database).await?;
+        let chosen = self.place_replicas(&fleet, Vec::new(), self.replication_factor);
+        require_quorum(chosen.len(), self.replication_factor)?;
         let format = ObjectFormat::Sha1;
-        let plan = repositories::plan_import(&self.database, name, format, self.copies, 0, &chosen).await;
-        let Some(mut import) = unless_there(plan)? else { return Ok(()) };
-        // An empty one that an operator creates is the same.
+        let plan = repositories::plan_import(&self.database, name, format, self.replication_factor, 0, &chosen).await;
+        let Some(mut import) = unless_exists(plan)? else { return Ok(()) };
+        // An operator's import of an empty repository is equivalent and can be shared.
         if import.bytes > 0 || import.object_format != format {
-            return Err(CreateError::Imported(name.to_owned()));
+            return Err(CreateError::ImportInProgress(name.to_owned()));
         }
-        if unless_there(self.renew(&mut import, &all).await)?.is_none() {
+        if unless_exists(self.replan_if_stale(&mut import, &fleet).await)?.is_none() {
             return Ok(());
         }
-        let Some(made) = unless_there(self.copies_of(&import, &all).await)? else { return Ok(()) };
-        if let Err(few) = enough(made.len(), import.wanted) {
-            // Another first push may have been quicker, and copies have what it brought.
-            let is_there = repositories::by_name(&self.database, name).await?.is_some();
-            return if is_there { Ok(()) } else { Err(few) };
+        let Some(created) = unless_exists(self.create_with_fallback(&import, &fleet).await)? else { return Ok(()) };
+        if let Err(error) = require_quorum(created.len(), import.replication_factor) {
+            // A concurrent first push may have won and already written to the replicas.
+            let exists = repositories::by_name(&self.database, name).await?.is_some();
+            return if exists { Ok(()) } else { Err(error) };
         }
-        // Every empty one has the same.
-        let Some(checksum) = made.first().map(|(_, checksum)| *checksum) else { return Ok(()) };
+        // All empty replicas have the same checksum.
+        let Some(checksum) = created.first().map(|(_, checksum)| *checksum) else { return Ok(()) };
         let holders: Vec<_> =
-            made.iter().filter(|(_, other)| *other == checksum).map(|(id, _)| (*id, 0)).collect();
-        enough(holders.len(), import.wanted)?;
+            created.iter().filter(|(_, other)| *other == checksum).map(|(id, _)| (*id, 0)).collect();
+        require_quorum(holders.len(), import.replication_factor)?;
         let finished = repositories::finish_import(&self.database, import.id, &checksum, &holders).await;
-        if unless_there(finished)?.is_some() {
-            let detail = serde_json::json!({ "copies": holders.len(), "wanted": import.wanted });
-            let (what, reason) = ("repo.create", Some("its first push"));
-            let change = audit::Change { who, what, subject: name, reason, detail };
+        if unless_exists(finished)?.is_some() {
+            let detail = serde_json::json!({ "copies": holders.len(), "wanted": import.replication_factor });
+            let (what, reason) = ("repo.create", Some("created by first push"));
+            let change = audit::AuditEvent { actor: who, action: what, subject: name, reason, detail };
             audit::append(&self.database, &change).await?;
-            tracing::info!(repository.id = %import.id, name, who, "a first push made a repository");
+            tracing::info!(repository.id = %import.id, name, who, "repository created by first push");
         }
         Ok(())
     }
 
-    /// Those that are `kept`, and others for the rest.
-    fn places<'a>(
+    /// Extends an existing selection of fileservers up to the replication factor.
+    fn place_replicas<'a>(
         &self,
-        able: impl IntoIterator<Item = &'a Fileserver>,
-        kept: Vec<FileserverId>,
+        eligible: impl IntoIterator<Item = &'a Fileserver>,
+        retained: Vec<FileserverId>,
         wanted: u32,
     ) -> Vec<FileserverId> {
         let view = FleetView {
-            fileservers: able.into_iter().map(|one| (one.id, one.clone())).collect(),
+            fileservers: eligible.into_iter().map(|fileserver| (fileserver.id, fileserver.clone())).collect(),
             fill_limit: self.fill_limit,
             ..FleetView::default()
         };
-        placement::rest_of_new(&view, kept, wanted, 0, self.chance.next())
+        placement::complete_placement(&view, retained, wanted, 0, self.rng.next())
     }
 
-    /// What an earlier push planned and could not finish may name fileservers that take nothing any more.
-    async fn renew(&self, import: &mut Import, all: &[Fileserver]) -> database::Result<()> {
-        let takes = |id: &FileserverId| all.iter().any(|one| one.id == *id && placement::takes_new(one));
-        if import.fileservers.iter().all(takes) {
+    /// Replans an earlier unfinished creation if any of its fileservers no longer accepts replicas.
+    async fn replan_if_stale(&self, import: &mut Import, fleet: &[Fileserver]) -> database::Result<()> {
+        let accepts = |id: &FileserverId| fleet.iter().any(|fileserver| fileserver.id == *id && placement::accepts_replicas(fileserver));
+        if import.fileservers.iter().all(accepts) {
             return Ok(());
         }
-        import.fileservers = self.places(all, Vec::new(), import.wanted);
+        import.fileservers = self.place_replicas(fleet, Vec::new(), import.replication_factor);
         repositories::replan_import(&self.database, import.id, &import.fileservers).await
     }
 
-    /// Has the planned copies made; those that were. Where they are too few, others take the places of fileservers that
-    /// made none: how full a disk is may be known only when it refuses, and the next push would be refused alike.
-    async fn copies_of(
+    /// Creates the planned replicas and returns those that succeeded. If they are too few, replaces
+    /// the fileservers that failed: a full disk may show only when it rejects a request, and it
+    /// would reject the next push too.
+    async fn create_with_fallback(
         &self,
         import: &Import,
-        all: &[Fileserver],
+        fleet: &[Fileserver],
     ) -> database::Result<Vec<(FileserverId, Checksum)>> {
-        let mut made = self.ask(import, &import.fileservers, all).await;
-        if enough(made.len(), import.wanted).is_ok() {
-            return Ok(made);
+        let mut created = self.create_replicas(import, &import.fileservers, fleet).await;
+        if require_quorum(created.len(), import.replication_factor).is_ok() {
+            return Ok(created);
         }
-        let kept: Vec<_> = made.iter().map(|(id, _)| *id).collect();
-        let able = all.iter().filter(|one| !import.fileservers.contains(&one.id) || kept.contains(&one.id));
-        let places = self.places(able, kept.clone(), import.wanted);
-        if enough(places.len(), import.wanted).is_err() {
-            return Ok(made);
+        let retained: Vec<_> = created.iter().map(|(id, _)| *id).collect();
+        let eligible = fleet.iter().filter(|fileserver| !import.fileservers.contains(&fileserver.id) || retained.contains(&fileserver.id));
+        let placement = self.place_replicas(eligible, retained.clone(), import.replication_factor);
+        if require_quorum(placement.len(), import.replication_factor).is_err() {
+            return Ok(created);
         }
-        repositories::replan_import(&self.database, import.id, &places).await?;
-        let others: Vec<_> = places.into_iter().filter(|id| !kept.contains(id)).collect();
-        made.extend(self.ask(import, &others, all).await);
-        Ok(made)
+        repositories::replan_import(&self.database, import.id, &placement).await?;
+        let others: Vec<_> = placement.into_iter().filter(|id| !retained.contains(id)).collect();
+        created.extend(self.create_replicas(import, &others, fleet).await);
+        Ok(created)
     }
 
-    /// Asks fileservers for a copy each; those that made it.
-    async fn ask(
+    /// Requests an empty replica from each fileserver and returns those that succeeded.
+    async fn create_replicas(
         &self,
         import: &Import,
-        places: &[FileserverId],
-        all: &[Fileserver],
+        targets: &[FileserverId],
+        fleet: &[Fileserver],
     ) -> Vec<(FileserverId, Checksum)> {
-        let asks = all.iter().filter(|one| places.contains(&one.id)).map(async |one| {
-            let to = End { name: one.name.clone(), url: one.url.clone() };
-            match self.agents.create(&to, import.id, &import.name, import.object_format, import.wanted).await
+        let requests = fleet.iter().filter(|one| targets.contains(&one.id)).map(async |one| {
+            let to = Endpoint { name: one.name.clone(), url: one.url.clone() };
+            match self.agents.create(&to, import.id, &import.name, import.object_format, import.replication_factor).await
             {
-                Ok(answer) => Some((one.id, answer.checksum)),
+                Ok(response) => Some((one.id, response.checksum)),
                 Err(error) => {
                     let error = &error as &dyn std::error::Error;
-                    tracing::warn!(error, fileserver.name = to.name, "an empty copy was not made");
+                    tracing::warn!(error, fileserver.name = to.name, "cannot create an empty replica");
                     None
                 }
             }
         });
-        join_all(asks).await.into_iter().flatten().collect()
+        join_all(requests).await.into_iter().flatten().collect()
     }
 }
 
-fn enough(have: usize, copies: u32) -> Result<(), CreateError> {
-    let needed = quorum(copies);
-    if have < needed as usize { Err(CreateError::TooFew { have, copies, needed }) } else { Ok(()) }
+fn require_quorum(available: usize, replication_factor: u32) -> Result<(), CreateError> {
+    let needed = quorum(replication_factor);
+    if available < needed as usize { Err(CreateError::TooFewReplicas { available, replication_factor, needed }) } else { Ok(()) }
 }
 
-/// None: what was to be made is there, or is not planned any more for it was finished.
-fn unless_there<T>(made: database::Result<T>) -> database::Result<Option<T>> {
-    match made {
-        Ok(made) => Ok(Some(made)),
-        Err(DatabaseError::Refused(why)) => {
-            tracing::debug!(why, "somebody else made the repository");
+/// Returns `None` if the repository already exists or its import was finished concurrently.
+fn unless_exists<T>(created: database::Result<T>) -> database::Result<Option<T>> {
+    match created {
+        Ok(created) => Ok(Some(created)),
+        Err(DatabaseError::Rejected(why)) => {
+            tracing::debug!(why, "repository was created concurrently");
             Ok(None)
         }
         Err(error) => Err(error),

@@ -1,101 +1,102 @@
-//! What one router thinks of one fileserver, from its own traffic: pure.
+//! A failure detector for one fileserver, driven by one router's traffic. No I/O.
 //!
-//! Three failures in a row make it offline for this router, one success brings it back. An offline one gets no
-//! reads but heartbeats; one that answers its heartbeat is on probation: it gets one read at a time, and that
-//! one's end decides. So a fileserver that answers status and fails git stays out of the way.
+//! Three consecutive failures mark the fileserver offline for this router, and one success restores
+//! it. An offline fileserver gets heartbeats instead of reads. After a successful heartbeat it is
+//! on probation and gets one probe read at a time, whose result decides. A fileserver that answers
+//! status requests but cannot run git therefore stays out of rotation.
 
-/// As many failures in a row make a fileserver offline.
-pub const FAILURES: u32 = 3;
+/// Consecutive failures that mark a fileserver offline.
+pub const FAILURE_THRESHOLD: u32 = 3;
 
-/// What is thought of it.
+/// A fileserver's health as seen by one router.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Sight {
-    /// It gets requests.
+pub enum LocalHealth {
+    /// Receives requests normally.
     Online,
-    /// It gets one read at a time, to see.
+    /// Receives one probe read at a time.
     Probation,
-    /// It gets heartbeats, and pushes hardly wait for it.
+    /// Receives heartbeats. Pushes wait for it only briefly.
     Offline,
 }
 
-/// One fileserver as one router sees it.
+/// Failure detection state for one fileserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Detector {
-    sight: Sight,
+pub struct FailureDetector {
+    health: LocalHealth,
     failures: u32,
-    /// Whether the one request that probation allows is on its way.
-    trial: bool,
+    /// Whether the probe request is in flight.
+    probe: bool,
 }
 
-impl Default for Detector {
+impl Default for FailureDetector {
     fn default() -> Self {
-        Self { sight: Sight::Online, failures: 0, trial: false }
+        Self { health: LocalHealth::Online, failures: 0, probe: false }
     }
 }
 
-/// What the end of a try says.
+/// What a request's result implies about the fileserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
-    /// It served.
-    Well,
-    /// It failed, and that speaks against it.
-    Badly,
-    /// It says nothing: the client went away, or it refused what no other would refuse.
-    Silent,
+pub enum RequestOutcome {
+    /// The request succeeded.
+    Success,
+    /// The request failed because of the fileserver.
+    Failure,
+    /// No evidence: the client disconnected, or the rejection was specific to this replica.
+    Inconclusive,
 }
 
-impl Detector {
-    /// What is thought of it.
+impl FailureDetector {
+    /// Returns the current health.
     #[must_use]
-    pub const fn sight(self) -> Sight {
-        self.sight
+    pub const fn health(self) -> LocalHealth {
+        self.health
     }
 
-    /// Whether it may get a request now.
+    /// Returns whether a request may be sent now.
     #[must_use]
     pub const fn may_try(self) -> bool {
-        match self.sight {
-            Sight::Online => true,
-            Sight::Probation => !self.trial,
-            Sight::Offline => false,
+        match self.health {
+            LocalHealth::Online => true,
+            LocalHealth::Probation => !self.probe,
+            LocalHealth::Offline => false,
         }
     }
 
-    /// A request is on its way to it; whether that is the one trial of its probation.
+    /// Records the start of a request. Returns whether it is the probation probe.
     pub const fn begin(&mut self) -> bool {
-        let trial = matches!(self.sight, Sight::Probation) && !self.trial;
-        self.trial = self.trial || trial;
-        trial
+        let probe = matches!(self.health, LocalHealth::Probation) && !self.probe;
+        self.probe = self.probe || probe;
+        probe
     }
 
-    /// A request to it ended; whether what is thought of it changed.
-    pub fn end(&mut self, ended: Ended, trial: bool) -> bool {
-        let was = self.sight;
-        self.trial = self.trial && !trial;
-        match ended {
-            Ended::Well => *self = Self::default(),
-            Ended::Badly => {
+    /// Records the result of a request. Returns whether the health changed.
+    pub fn end(&mut self, outcome: RequestOutcome, probe: bool) -> bool {
+        let previous = self.health;
+        self.probe = self.probe && !probe;
+        match outcome {
+            RequestOutcome::Success => *self = Self::default(),
+            RequestOutcome::Failure => {
                 self.failures = self.failures.saturating_add(1);
-                if self.failures >= FAILURES || self.sight != Sight::Online {
-                    self.sight = Sight::Offline;
-                    self.trial = false;
+                if self.failures >= FAILURE_THRESHOLD || self.health != LocalHealth::Online {
+                    self.health = LocalHealth::Offline;
+                    self.probe = false;
                 }
             }
-            Ended::Silent => {}
+            RequestOutcome::Inconclusive => {}
         }
-        was != self.sight
+        previous != self.health
     }
 
-    /// A heartbeat came back, or did not; whether what is thought of it changed.
-    pub const fn beat(&mut self, answered: bool) -> bool {
-        match (self.sight, answered) {
-            (Sight::Offline, true) => {
-                self.sight = Sight::Probation;
-                self.trial = false;
+    /// Records the result of a heartbeat. Returns whether the health changed.
+    pub const fn record_heartbeat(&mut self, succeeded: bool) -> bool {
+        match (self.health, succeeded) {
+            (LocalHealth::Offline, true) => {
+                self.health = LocalHealth::Probation;
+                self.probe = false;
                 true
             }
-            (Sight::Probation, false) => {
-                self.sight = Sight::Offline;
+            (LocalHealth::Probation, false) => {
+                self.health = LocalHealth::Offline;
                 true
             }
             _ => false,
@@ -108,76 +109,76 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn offline() -> Detector {
-        let mut one = Detector::default();
-        for _ in 0..FAILURES {
-            one.end(Ended::Badly, false);
+    fn offline() -> FailureDetector {
+        let mut detector = FailureDetector::default();
+        for _ in 0..FAILURE_THRESHOLD {
+            detector.end(RequestOutcome::Failure, false);
         }
-        one
+        detector
     }
 
     #[test]
-    fn three_failures_in_a_row_make_offline_and_a_success_between_forgives() {
-        let mut one = Detector::default();
-        assert!(!one.end(Ended::Badly, false) && !one.end(Ended::Badly, false));
-        one.end(Ended::Well, false);
-        assert!(!one.end(Ended::Badly, false) && !one.end(Ended::Badly, false));
-        one.end(Ended::Silent, false);
-        assert!(one.end(Ended::Badly, false));
-        assert_eq!((one.sight(), one.may_try()), (Sight::Offline, false));
+    fn three_consecutive_failures_mark_offline() {
+        let mut detector = FailureDetector::default();
+        assert!(!detector.end(RequestOutcome::Failure, false) && !detector.end(RequestOutcome::Failure, false));
+        detector.end(RequestOutcome::Success, false);
+        assert!(!detector.end(RequestOutcome::Failure, false) && !detector.end(RequestOutcome::Failure, false));
+        detector.end(RequestOutcome::Inconclusive, false);
+        assert!(detector.end(RequestOutcome::Failure, false));
+        assert_eq!((detector.health(), detector.may_try()), (LocalHealth::Offline, false));
     }
 
     #[test]
-    fn a_heartbeat_gives_one_trial_at_a_time_and_its_end_decides() {
-        let mut one = offline();
-        assert!(one.beat(true) && one.may_try());
-        assert!(one.begin());
-        assert!(!one.may_try() && !one.begin(), "one at a time");
-        assert!(one.end(Ended::Badly, true));
-        assert_eq!(one.sight(), Sight::Offline);
-        one.beat(true);
-        let trial = one.begin();
-        assert!(one.end(Ended::Well, trial));
-        assert_eq!(one, Detector::default());
+    fn heartbeat_allows_single_deciding_probe() {
+        let mut detector = offline();
+        assert!(detector.record_heartbeat(true) && detector.may_try());
+        assert!(detector.begin());
+        assert!(!detector.may_try() && !detector.begin(), "only one probe at a time");
+        assert!(detector.end(RequestOutcome::Failure, true));
+        assert_eq!(detector.health(), LocalHealth::Offline);
+        detector.record_heartbeat(true);
+        let probe = detector.begin();
+        assert!(detector.end(RequestOutcome::Success, probe));
+        assert_eq!(detector, FailureDetector::default());
     }
 
     #[test]
-    fn a_trial_that_says_nothing_makes_room_for_the_next() {
-        let mut one = offline();
-        one.beat(true);
-        let trial = one.begin();
-        assert!(!one.end(Ended::Silent, trial));
-        assert!(one.may_try());
-        assert!(one.beat(false), "and silence takes it back");
+    fn inconclusive_probe_allows_another() {
+        let mut detector = offline();
+        detector.record_heartbeat(true);
+        let probe = detector.begin();
+        assert!(!detector.end(RequestOutcome::Inconclusive, probe));
+        assert!(detector.may_try());
+        assert!(detector.record_heartbeat(false), "a failed heartbeat ends probation");
     }
 
     #[test]
-    fn one_success_brings_it_back_whoever_had_it() {
-        let mut one = offline();
-        assert!(one.end(Ended::Well, false), "a long clone that began before");
-        assert_eq!(one.sight(), Sight::Online);
+    fn any_success_restores_online() {
+        let mut detector = offline();
+        assert!(detector.end(RequestOutcome::Success, false), "for example a long clone that started earlier");
+        assert_eq!(detector.health(), LocalHealth::Online);
     }
 
     proptest! {
         #[test]
-        fn probation_never_has_two_trials_and_offline_never_any(
-            acts in prop::collection::vec((0..4_u8, any::<bool>()), 0..200)
+        fn at_most_one_probe_and_none_while_offline(
+            actions in prop::collection::vec((0..4_u8, any::<bool>()), 0..200)
         ) {
-            let (mut one, mut running) = (Detector::default(), Vec::new());
-            for (act, flag) in acts {
-                match act {
-                    0 if one.may_try() => {
-                        let trial = one.begin();
-                        prop_assert_eq!(trial, one.sight() == Sight::Probation);
-                        running.push(trial);
+            let (mut detector, mut running) = (FailureDetector::default(), Vec::new());
+            for (action, flag) in actions {
+                match action {
+                    0 if detector.may_try() => {
+                        let probe = detector.begin();
+                        prop_assert_eq!(probe, detector.health() == LocalHealth::Probation);
+                        running.push(probe);
                     }
-                    1 => if let Some(trial) = running.pop() {
-                        one.end(if flag { Ended::Well } else { Ended::Badly }, trial);
+                    1 => if let Some(probe) = running.pop() {
+                        detector.end(if flag { RequestOutcome::Success } else { RequestOutcome::Failure }, probe);
                     },
-                    2 => if let Some(trial) = running.pop() { one.end(Ended::Silent, trial); },
-                    _ => { one.beat(flag); }
+                    2 => if let Some(probe) = running.pop() { detector.end(RequestOutcome::Inconclusive, probe); },
+                    _ => { detector.record_heartbeat(flag); }
                 }
-                prop_assert!(one.sight() != Sight::Offline || !one.may_try());
+                prop_assert!(detector.health() != LocalHealth::Offline || !detector.may_try());
             }
         }
     }

@@ -1,7 +1,8 @@
-//! Attributes git failures to the request or to a replica by comparing the results of several replicas.
+//! Attributes git failures to the request or to a replica by comparing the results of several
+//! replicas.
 
-use crate::database::routing::Place;
-use crate::fleet::Agents;
+use crate::database::routing::ReadReplica;
+use crate::fleet::AgentClient;
 use crate::model::id::{FileserverId, RepositoryId};
 use crate::model::wire::read::{FailureKind, FailureReport, GitFailure};
 use crate::shutdown::Shutdown;
@@ -11,7 +12,8 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
-/// How long a suspect replica is tried last. Covers the time until verification takes it out of service.
+/// How long a suspect replica is tried last. Covers the time until verification takes it out of
+/// service.
 const SUSPECT_FOR: Duration = Duration::from_mins(5);
 const MAX_SUSPECTS: usize = 10_000;
 /// Maximum number of reports in flight. Further reports are dropped.
@@ -19,12 +21,12 @@ const MAX_REPORTS: usize = 64;
 
 /// The git failures of one request, at most one per replica.
 #[derive(Debug, Default)]
-pub struct Failures(Vec<(Place, GitFailure)>);
+pub struct Failures(Vec<(ReadReplica, GitFailure)>);
 
 impl Failures {
     /// Records that git failed on a replica.
-    pub fn push(&mut self, place: &Place, failure: GitFailure) {
-        self.0.push((place.clone(), failure));
+    pub fn push(&mut self, replica: &ReadReplica, failure: GitFailure) {
+        self.0.push((replica.clone(), failure));
     }
 
     /// Returns whether git failed on at least two replicas, identically on all of them.
@@ -49,7 +51,7 @@ impl Failures {
 /// Replicas that recently failed a read and may be corrupt.
 #[derive(Debug)]
 pub struct SuspectReplicas {
-    agents: Agents,
+    agents: AgentClient,
     tasks: Shutdown,
     reports: Arc<Semaphore>,
     expiries: Mutex<HashMap<(RepositoryId, FileserverId), Instant>>,
@@ -58,7 +60,7 @@ pub struct SuspectReplicas {
 impl SuspectReplicas {
     /// Creates an empty set. Reports to agents run on `tasks`.
     #[must_use]
-    pub fn new(agents: Agents, tasks: Shutdown) -> Self {
+    pub fn new(agents: AgentClient, tasks: Shutdown) -> Self {
         Self { agents, tasks, reports: Arc::new(Semaphore::new(MAX_REPORTS)), expiries: Mutex::default() }
     }
 
@@ -67,21 +69,22 @@ impl SuspectReplicas {
         self.expiries().get(&(id, fileserver)).is_some_and(|expiry| *expiry > now)
     }
 
-    /// Acts on the failures of a finished request. `served`: git exited successfully on another replica.
+    /// Acts on the failures of a finished request. `served`: git exited successfully on another
+    /// replica.
     pub fn diagnose(&self, id: RepositoryId, failures: &Failures, served: bool) {
-        for (place, failure) in &failures.0 {
+        for (replica, failure) in &failures.0 {
             let report = failures.report(failure, served);
             if failure.kind == FailureKind::Transfer || report == Some(FailureReport::ServedElsewhere) {
                 tracing::warn!(
                     repository.id = id.0,
-                    fileserver.name = place.end.name,
+                    fileserver.name = replica.endpoint.name,
                     reason = failure.reason,
                     "replica failed a read; preferring other replicas"
                 );
-                self.insert(id, place.fileserver);
+                self.insert(id, replica.fileserver);
             }
             if let Some(report) = report {
-                self.send(id, place, report);
+                self.send(id, replica, report);
             }
         }
     }
@@ -94,9 +97,9 @@ impl SuspectReplicas {
         }
     }
 
-    fn send(&self, id: RepositoryId, place: &Place, report: FailureReport) {
+    fn send(&self, id: RepositoryId, replica: &ReadReplica, report: FailureReport) {
         let Ok(permit) = Arc::clone(&self.reports).try_acquire_owned() else { return };
-        let (agents, to, stop) = (self.agents.clone(), place.end.clone(), self.tasks.token());
+        let (agents, to, stop) = (self.agents.clone(), replica.endpoint.clone(), self.tasks.token());
         self.tasks.spawn_once(async move {
             if let Some(Err(error)) = stop.run_until_cancelled(agents.report_read_failure(&to, id, report)).await {
                 tracing::warn!(repository.id = id.0, fileserver.name = to.name, %error, "cannot report a failed read");
@@ -113,7 +116,7 @@ impl SuspectReplicas {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::choose::tests::place;
+    use crate::router::balancer::tests::test_replica;
     use FailureKind::{Interrupted, InvalidRequest, Other, Rejected, Transfer};
     use FailureReport::{Inconclusive, ServedElsewhere};
 
@@ -132,7 +135,7 @@ mod tests {
         ] {
             let mut failures = Failures::default();
             for reason in reasons.split(' ') {
-                failures.push(&place(1, "r1"), GitFailure { kind, reason: reason.into() });
+                failures.push(&test_replica(1, "r1"), GitFailure { kind, reason: reason.into() });
             }
             assert_eq!(failures.report(&failures.0[0].1, served), expected, "{kind:?} {reasons} {served}");
         }

@@ -1,371 +1,375 @@
-//! Git over HTTP: an address is understood, a name looked up, a right asked for, and then it is a read or a push.
+//! Git smart HTTP: parses the URL, resolves the repository, authorizes the client, and dispatches a
+//! read or a push.
 //!
-//! The order is the same for every name, so that an answer tells nothing of what one may not read. At most so many
-//! requests run at a time; more are told at once when to come again.
+//! The steps are the same for every name, so responses reveal nothing about repositories that the
+//! client may not read. Requests beyond the concurrency limit are rejected immediately with
+//! `Retry-After`.
 
-pub mod answers;
+pub mod responses;
 pub mod body;
 mod lfs;
 mod push;
 
-use super::Settings;
-use super::authorize::{Access, Authorizer, Credentials, Subject, Verdict};
-use super::create::Creator;
-use super::names::{Asked, Names, Service, SqlAway, What};
-use super::push::{Pushed, Pushing};
-use super::reads::{ReadError, Reads, Remainder};
-use super::replay::{KEPT, Replay, Room};
-use crate::body::Due;
-use crate::clients::{self, Bounds};
+use super::RouterSettings;
+use super::authorize::{Access, Authorizer, ClientCredentials, AuthTarget, AuthDecision};
+use super::create::RepositoryCreator;
+use super::route_cache::{GitRequestTarget, RouteCache, GitService, DatabaseDown, GitEndpoint};
+use super::push::{PushContext, PushCoordinator};
+use super::reads::{ReadError, ReadRouter, Remainder};
+use super::replay::{MAX_REPLAY_BYTES, ReplayableBody, ReplayBudget};
+use crate::body::BodyDeadline;
+use crate::clients::{self, ListenerLimits};
 use crate::database::routing::Route;
-use crate::fleet::GitRead;
+use crate::fleet::GitReadOptions;
 use crate::model::wire::read::ReadService;
 use crate::shutdown::Shutdown;
 use crate::telemetry::metrics::router::RouterMetrics;
-use crate::tls::Certificate;
-use answers::Kind;
+use crate::tls::ServerCertificate;
+use responses::GitResponseKind;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};
 use axum::http::{HeaderMap, HeaderName, Method, header};
 use axum::response::Response;
-use body::Counted;
+use body::ReadGuard;
 use std::sync::Arc;
 use tokio::net::TcpListener;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::Instant;
 
-/// Connections at a time for each request that may run: most of them are idle, or wait for a refusal.
-const CONNECTIONS: usize = 4;
+/// Connections allowed per concurrent request. Most connections are idle or about to be rejected.
+const CONNECTIONS_PER_REQUEST: usize = 4;
 
-/// What every request works with.
+/// State shared by all HTTP requests.
 #[derive(Debug)]
-pub struct Front {
-    settings: Arc<Settings>,
-    names: Arc<Names>,
+pub struct HttpFrontend {
+    settings: Arc<RouterSettings>,
+    route_cache: Arc<RouteCache>,
     authorizer: Arc<Authorizer>,
-    creator: Creator,
-    reads: Arc<Reads>,
-    pushing: Arc<Pushing>,
+    creator: RepositoryCreator,
+    reads: Arc<ReadRouter>,
+    push_coordinator: Arc<PushCoordinator>,
     metrics: Arc<RouterMetrics>,
-    running: Arc<Semaphore>,
-    room: Room,
+    request_slots: Arc<Semaphore>,
+    replay_budget: ReplayBudget,
 }
 
-/// Takes requests until it is stopped. With a certificate, clients speak TLS.
+/// Serves requests until shutdown, using TLS if a certificate is given.
 pub async fn serve(
     listener: TcpListener,
-    certificate: Option<Arc<Certificate>>,
-    front: Arc<Front>,
+    certificate: Option<Arc<ServerCertificate>>,
+    frontend: Arc<HttpFrontend>,
     tasks: Shutdown,
 ) {
-    let connections = front.settings.requests * CONNECTIONS;
-    let bounds = Bounds { connections, gone_after: front.settings.send_timeout };
-    let routes = Router::new().fallback(handle).with_state(front);
+    let connections = frontend.settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST;
+    let bounds = ListenerLimits { connections, send_timeout: frontend.settings.send_timeout };
+    let routes = Router::new().fallback(handle).with_state(frontend);
     clients::serve(listener, certificate, bounds, routes, tasks).await;
 }
 
-/// A request that was let in.
-struct Admitted {
-    asked: Asked,
+/// An authorized request.
+struct AdmittedRequest {
+    target: GitRequestTarget,
     route: Arc<Route>,
-    /// Whose credentials they were.
-    who: String,
+    /// The authenticated user.
+    user: String,
     permit: OwnedSemaphorePermit,
 }
 
-/// Why a request is not let in.
-enum Barred {
-    /// This is its answer.
-    Answer(Response),
-    /// It may come again: nothing can be done with the repository now, in words for people.
-    Now(String, OwnedSemaphorePermit),
+/// Why a request was not admitted.
+enum AdmissionError {
+    /// Rejected with this response.
+    Rejected(Response),
+    /// Temporarily unavailable, with a message for the client.
+    Unavailable(String, OwnedSemaphorePermit),
 }
 
-impl From<Response> for Barred {
-    fn from(answer: Response) -> Self {
-        Self::Answer(answer)
+impl From<Response> for AdmissionError {
+    fn from(response: Response) -> Self {
+        Self::Rejected(response)
     }
 }
 
-/// What a push is told while reads go on without SQL.
-const READS_ALONE: &str = "the database is away: reads go on, pushes do not";
+/// Error for pushes while reads are served from the route cache.
+const READ_ONLY_MESSAGE: &str = "the database is down: reads continue, but pushes are unavailable";
 
-impl Front {
-    /// A front that serves so many requests at a time as the settings say.
+impl HttpFrontend {
+    /// Creates the frontend with the configured concurrency limit.
     #[must_use]
     pub fn new(
-        settings: &Arc<Settings>,
-        names: Arc<Names>,
+        settings: &Arc<RouterSettings>,
+        route_cache: Arc<RouteCache>,
         authorizer: Arc<Authorizer>,
-        creator: Creator,
-        reads: Arc<Reads>,
-        pushing: Arc<Pushing>,
+        creator: RepositoryCreator,
+        reads: Arc<ReadRouter>,
+        push_coordinator: Arc<PushCoordinator>,
         metrics: Arc<RouterMetrics>,
     ) -> Arc<Self> {
-        let running = Arc::new(Semaphore::new(settings.requests));
+        let request_slots = Arc::new(Semaphore::new(settings.max_concurrent_requests));
         let settings = Arc::clone(settings);
         Arc::new(Self {
             settings,
-            names,
+            route_cache,
             authorizer,
             creator,
             reads,
-            pushing,
+            push_coordinator,
             metrics,
-            running,
-            room: Room::default(),
+            request_slots,
+            replay_budget: ReplayBudget::default(),
         })
     }
 
-    /// From an address to a repository and the right to it.
-    async fn admit(&self, asked: Asked, access: Access, headers: &HeaderMap) -> Result<Admitted, Barred> {
-        let Ok(permit) = Arc::clone(&self.running).try_acquire_owned() else {
-            self.turned_away(access, "overloaded");
-            return Err(answers::unavailable("as many requests run here as may", 5).into());
+    /// Resolves the repository and authorizes the request.
+    async fn admit(&self, target: GitRequestTarget, access: Access, headers: &HeaderMap) -> Result<AdmittedRequest, AdmissionError> {
+        let Ok(permit) = Arc::clone(&self.request_slots).try_acquire_owned() else {
+            self.count_rejection(access, "overloaded");
+            return Err(responses::unavailable("too many concurrent requests", 5).into());
         };
-        let found = self.names.find(&asked).await;
+        let found = self.route_cache.resolve(&target).await;
         let route = found.as_ref().ok().and_then(Option::as_ref);
-        let subject = Subject {
-            name: route.map_or(asked.bare(), |route| route.name.as_str()),
+        let subject = AuthTarget {
+            name: route.map_or(target.bare_name(), |route| route.name.as_str()),
             id: route.map(|route| route.id.0),
         };
-        let shown = match credentials(headers) {
-            Ok(shown) => shown,
-            Err(Unclear::Unreadable) => return Err(self.refused(access, answers::who_are_you()).into()),
-            Err(Unclear::Twice) => {
-                return Err(answers::bad_request("there are two authorizations in the request").into());
+        let client_credentials = match credentials(headers) {
+            Ok(client_credentials) => client_credentials,
+            Err(AuthHeaderError::Malformed) => return Err(self.reject(access, responses::unauthorized()).into()),
+            Err(AuthHeaderError::Duplicate) => {
+                return Err(responses::bad_request("the request has more than one Authorization header").into());
             }
         };
-        let who = match self.authorizer.may(access, subject, shown.as_ref()).await {
-            Verdict::Allowed(who) => who,
-            Verdict::Hidden => return Err(self.refused(access, answers::not_found()).into()),
-            // Git asks without a name first, each time: nothing has ended yet.
-            Verdict::Unknown if shown.is_none() => return Err(answers::who_are_you().into()),
-            Verdict::Unknown => return Err(self.refused(access, answers::who_are_you()).into()),
-            Verdict::ReadOnly => {
-                let answer = answers::forbidden("you may read this repository, and not push to it");
-                return Err(self.refused(access, answer).into());
+        let user = match self.authorizer.authorize(access, subject, client_credentials.as_ref()).await {
+            AuthDecision::Allowed(user) => user,
+            AuthDecision::Hidden => return Err(self.reject(access, responses::not_found()).into()),
+            // Git always tries without credentials first, so do not count this as a rejection.
+            AuthDecision::Unauthenticated if client_credentials.is_none() => return Err(responses::unauthorized().into()),
+            AuthDecision::Unauthenticated => return Err(self.reject(access, responses::unauthorized()).into()),
+            AuthDecision::ReadOnly => {
+                let response = responses::forbidden("you have read access to this repository, but not push access");
+                return Err(self.reject(access, response).into());
             }
-            // Nobody is heard out before it is known who he is.
-            Verdict::Away => {
-                self.turned_away(access, "unavailable");
-                return Err(answers::unavailable("nobody can say now whether you may", 5).into());
+            // Do not drain the body of an unauthenticated request.
+            AuthDecision::Unavailable => {
+                self.count_rejection(access, "unavailable");
+                return Err(responses::unavailable("the authorization service is unavailable", 5).into());
             }
         };
         match found {
-            Ok(Some(route)) => Ok(Admitted { asked, route, who, permit }),
-            Ok(None) if access == Access::Write && self.creator.may() => {
-                self.first_push(asked, who, permit, headers).await
+            Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
+            Ok(None) if access == Access::Write && self.creator.is_enabled() => {
+                self.first_push(target, user, permit, headers).await
             }
-            Ok(None) => Err(self.refused(access, answers::not_found()).into()),
-            Err(SqlAway) => {
-                Err(Barred::Now("where this repository is cannot be looked up now".to_owned(), permit))
+            Ok(None) => Err(self.reject(access, responses::not_found()).into()),
+            Err(DatabaseDown) => {
+                Err(AdmissionError::Unavailable("cannot look up the repository: the database is down".to_owned(), permit))
             }
         }
     }
 
-    /// A push to what is not there: its client is shown an empty repository, and what it sends then makes one.
+    /// Handles a push to a missing repository. Advertises an empty one, and creates it when the
+    /// push arrives.
     async fn first_push(
         &self,
-        asked: Asked,
-        who: String,
+        target: GitRequestTarget,
+        user: String,
         permit: OwnedSemaphorePermit,
         headers: &HeaderMap,
-    ) -> Result<Admitted, Barred> {
-        if matches!(asked.what, What::Advertisement(_)) {
-            if let Err(error) = Creator::check(asked.bare()) {
-                return Err(answers::bad_request(&error.to_string()).into());
+    ) -> Result<AdmittedRequest, AdmissionError> {
+        if matches!(target.endpoint, GitEndpoint::Advertisement(_)) {
+            if let Err(error) = RepositoryCreator::validate_name(target.bare_name()) {
+                return Err(responses::bad_request(&error.to_string()).into());
             }
-            let nothing = crate::router::push::advertise_nothing(version(headers));
-            return Err(push::response(nothing, permit).into());
+            let empty_advertisement = crate::router::push::advertise_empty(version(headers));
+            return Err(push::response(empty_advertisement, permit).into());
         }
-        if let Err(error) = self.creator.create(asked.bare(), &who).await {
-            return Err(Barred::Now(error.to_string(), permit));
+        if let Err(error) = self.creator.create(target.bare_name(), &user).await {
+            return Err(AdmissionError::Unavailable(error.to_string(), permit));
         }
-        match self.names.find(&asked).await {
-            Ok(Some(route)) => Ok(Admitted { asked, route, who, permit }),
-            _ => Err(Barred::Now("the repository cannot be looked up now: try again".to_owned(), permit)),
+        match self.route_cache.resolve(&target).await {
+            Ok(Some(route)) => Ok(AdmittedRequest { target, route, user, permit }),
+            _ => Err(AdmissionError::Unavailable("cannot look up the repository: try again".to_owned(), permit)),
         }
     }
 
-    /// Counts what was not begun: a push among pushes, or nobody would see among many reads that none is taken.
-    fn turned_away(&self, access: Access, outcome: &'static str) {
+    /// Counts a rejected request. Pushes are counted separately, so that read traffic does not hide
+    /// a push outage.
+    fn count_rejection(&self, access: Access, outcome: &'static str) {
         match access {
             Access::Read => self.metrics.read(outcome),
-            Access::Write => self.pushing.metrics.turned_away(outcome),
+            Access::Write => self.push_coordinator.metrics.rejected_early(outcome),
         }
     }
 
-    fn refused(&self, access: Access, answer: Response) -> Response {
-        self.turned_away(access, "refused");
-        answer
+    fn reject(&self, access: Access, response: Response) -> Response {
+        self.count_rejection(access, "refused");
+        response
     }
 
-    fn git_read(&self, service: ReadService, headers: &HeaderMap, gzip: bool) -> GitRead {
+    fn git_read(&self, service: ReadService, headers: &HeaderMap, gzip: bool) -> GitReadOptions {
         let (filters, hidden_refs) = (self.settings.filters.clone(), self.settings.hidden_refs.clone());
-        GitRead { service, hidden_refs, protocol: protocol(headers), filters, gzip }
+        GitReadOptions { service, hidden_refs, protocol: protocol(headers), filters, gzip }
     }
 
-    async fn advertise(&self, admitted: Admitted, headers: &HeaderMap) -> Response {
-        let ask = self.git_read(ReadService::UploadPack, headers, false);
-        self.serve(admitted, &ask, None, Kind::Advertisement).await
+    async fn advertise(&self, admitted: AdmittedRequest, headers: &HeaderMap) -> Response {
+        let read_request = self.git_read(ReadService::UploadPack, headers, false);
+        self.serve(admitted, &read_request, None, GitResponseKind::Advertisement).await
     }
 
-    async fn fetch(&self, admitted: Admitted, service: ReadService, request: Request) -> Response {
+    async fn fetch(&self, admitted: AdmittedRequest, service: ReadService, request: Request) -> Response {
         let (parts, body) = request.into_parts();
-        let is = |name: HeaderName, known: &[&str]| {
+        let header_is = |name: HeaderName, known: &[&str]| {
             parts
                 .headers
                 .get(name)
                 .and_then(|value| value.to_str().ok())
-                .is_some_and(|one| known.contains(&one))
+                .is_some_and(|header_value| known.contains(&header_value))
         };
-        if !is(header::CONTENT_TYPE, &[service.request_type()]) {
-            return answers::bad_request("this is not a request of git's");
+        if !header_is(header::CONTENT_TYPE, &[service.request_type()]) {
+            return responses::bad_request("invalid Content-Type for a Git request");
         }
-        let gzip = is(header::CONTENT_ENCODING, &["gzip", "x-gzip"]);
+        let gzip = header_is(header::CONTENT_ENCODING, &["gzip", "x-gzip"]);
         if !gzip && parts.headers.contains_key(header::CONTENT_ENCODING) {
-            return answers::unsupported("bodies may be packed with gzip only");
+            return responses::unsupported("unsupported Content-Encoding; only gzip is supported");
         }
-        let replay = match Replay::take(body, &self.room, KEPT, Due::default()).await {
+        let replay = match ReplayableBody::buffer(body, &self.replay_budget, MAX_REPLAY_BYTES, BodyDeadline::default()).await {
             Ok(replay) => replay,
-            Err(why) => {
+            Err(reason) => {
                 self.metrics.read("abandoned");
-                return answers::bad_request(&why.to_string());
+                return responses::bad_request(&reason.to_string());
             }
         };
         if replay.is_probe() {
-            Counted::new(Arc::clone(&self.metrics), admitted.permit).end("served");
-            return answers::git(Kind::Result(service), Body::empty());
+            ReadGuard::new(Arc::clone(&self.metrics), admitted.permit).end("served");
+            return responses::git(GitResponseKind::Result(service), Body::empty());
         }
-        let ask = self.git_read(service, &parts.headers, gzip);
-        self.serve(admitted, &ask, Some(replay), Kind::Result(service)).await
+        let read_request = self.git_read(service, &parts.headers, gzip);
+        self.serve(admitted, &read_request, Some(replay), GitResponseKind::Result(service)).await
     }
 
-    async fn serve(&self, admitted: Admitted, ask: &GitRead, replay: Option<Replay>, kind: Kind) -> Response {
+    async fn serve(&self, admitted: AdmittedRequest, read_request: &GitReadOptions, replay: Option<ReplayableBody>, kind: GitResponseKind) -> Response {
         let since = Instant::now();
-        let Admitted { asked, route, permit, .. } = admitted;
-        let counted = Counted::new(Arc::clone(&self.metrics), permit);
-        match self.reads.begin(&asked, route, ask, replay).await {
-            Ok(begun) => {
+        let AdmittedRequest { target, route, permit, .. } = admitted;
+        let read_guard = ReadGuard::new(Arc::clone(&self.metrics), permit);
+        match self.reads.begin(&target, route, read_request, replay).await {
+            Ok(started) => {
                 self.metrics.first_byte(since.elapsed());
-                if begun.tries > 1 && !matches!(begun.rest, Remainder::Failed(_)) {
-                    self.metrics.saved();
+                if started.tries > 1 && !matches!(started.rest, Remainder::Failed(_)) {
+                    self.metrics.failovers();
                 }
-                answers::git(kind, body::of(begun, counted))
+                responses::git(kind, body::response_body(started, read_guard))
             }
-            Err(ReadError::Wrong(why)) => {
-                counted.end("refused");
-                answers::bad_request(&why)
+            Err(ReadError::InvalidRequest(reason)) => {
+                read_guard.end("refused");
+                responses::bad_request(&reason)
             }
-            Err(error @ (ReadError::NoCopy | ReadError::Spent)) => {
-                counted.end("unavailable");
-                answers::unavailable(&error.to_string(), 5)
+            Err(error @ (ReadError::NoReplica | ReadError::RetryBudgetExhausted)) => {
+                read_guard.end("unavailable");
+                responses::unavailable(&error.to_string(), 5)
             }
         }
     }
 
-    /// A push, or what is shown before one: authorised, and handed on.
-    async fn push(&self, admitted: Admitted, request: Request) -> Response {
-        let is_away = self.names.is_without_sql();
-        let Admitted { asked, route, who, permit } = admitted;
-        if matches!(asked.what, What::Advertisement(_)) {
-            if is_away {
-                self.turned_away(Access::Write, "unavailable");
-                return answers::unavailable(READS_ALONE, 5);
+    /// Dispatches an authorized push or its ref advertisement.
+    async fn push(&self, admitted: AdmittedRequest, request: Request) -> Response {
+        let database_down = self.route_cache.is_database_down();
+        let AdmittedRequest { target, route, user, permit } = admitted;
+        if matches!(target.endpoint, GitEndpoint::Advertisement(_)) {
+            if database_down {
+                self.count_rejection(Access::Write, "unavailable");
+                return responses::unavailable(READ_ONLY_MESSAGE, 5);
             }
             let version = version(request.headers());
-            let shown = crate::router::push::advertise(&self.pushing, route.id, version).await;
-            return push::response(shown, permit);
+            let advertisement = crate::router::push::advertise(&self.push_coordinator, route.id, version).await;
+            return push::response(advertisement, permit);
         }
-        let pushed = Pushed { repository: route.id, pusher: who };
-        let pushed = if is_away { Err(READS_ALONE.to_owned()) } else { Ok(pushed) };
-        push::receive(&self.pushing, pushed, request, permit, self.settings.gone_after).await
+        let push_context = PushContext { repository: route.id, pusher: user };
+        let push_context = if database_down { Err(READ_ONLY_MESSAGE.to_owned()) } else { Ok(push_context) };
+        push::receive(&self.push_coordinator, push_context, request, permit, self.settings.upload_idle_timeout).await
     }
 }
 
-/// Answers one request.
-pub async fn handle(State(front): State<Arc<Front>>, request: Request) -> Response {
+/// Handles one HTTP request.
+pub async fn handle(State(frontend): State<Arc<HttpFrontend>>, request: Request) -> Response {
     if lfs::is_lfs_path(request.uri().path()) {
         return lfs::unsupported(request.into_body()).await;
     }
     let uri = request.uri();
-    let Some(asked) = Asked::read(uri.path(), uri.query()) else {
-        return front.refused(Access::Read, answers::not_found());
+    let Some(target) = GitRequestTarget::parse(uri.path(), uri.query()) else {
+        return frontend.reject(Access::Read, responses::not_found());
     };
     let headers = request.headers();
     if headers.contains_key(header::TRANSFER_ENCODING) && headers.contains_key(header::CONTENT_LENGTH) {
-        return answers::bad_request("the length of the request is ambiguous");
+        return responses::bad_request("the request has both Content-Length and Transfer-Encoding");
     }
-    let (service, method) = match asked.what {
-        What::Advertisement(service) => (service, Method::GET),
-        What::Request(service) => (service, Method::POST),
-        What::Dumb => {
-            return answers::forbidden("only git's smart HTTP is spoken here: git 1.6.6 of 2010 or newer");
+    let (service, method) = match target.endpoint {
+        GitEndpoint::Advertisement(service) => (service, Method::GET),
+        GitEndpoint::Request(service) => (service, Method::POST),
+        GitEndpoint::Dumb => {
+            return responses::forbidden("only Git smart HTTP is supported; use git 1.6.6 or newer");
         }
     };
     // axum removes the body from the response to a HEAD request.
     let requested = if request.method() == Method::HEAD { Method::GET } else { request.method().clone() };
     if requested != method {
-        return answers::method_not_allowed(&method);
+        return responses::method_not_allowed(&method);
     }
-    let access = if service == Service::ReceivePack { Access::Write } else { Access::Read };
-    let what = asked.what;
-    let admitted = match front.admit(asked, access, headers).await {
+    let access = if service == GitService::ReceivePack { Access::Write } else { Access::Read };
+    let endpoint = target.endpoint;
+    let admitted = match frontend.admit(target, access, headers).await {
         Ok(admitted) => admitted,
-        Err(Barred::Answer(answer)) => return answer,
-        Err(Barred::Now(why, permit)) if what == What::Request(Service::ReceivePack) => {
-            return push::receive(&front.pushing, Err(why), request, permit, front.settings.gone_after).await;
+        Err(AdmissionError::Rejected(response)) => return response,
+        Err(AdmissionError::Unavailable(reason, permit)) if endpoint == GitEndpoint::Request(GitService::ReceivePack) => {
+            return push::receive(&frontend.push_coordinator, Err(reason), request, permit, frontend.settings.upload_idle_timeout).await;
         }
-        Err(Barred::Now(why, _)) => {
-            front.turned_away(access, "unavailable");
-            return answers::unavailable(&why, 5);
+        Err(AdmissionError::Unavailable(reason, _)) => {
+            frontend.count_rejection(access, "unavailable");
+            return responses::unavailable(&reason, 5);
         }
     };
-    // Access was checked against the current name, so the client may learn it. Git follows redirects only on its
-    // first request; later requests to a former name are served in place.
-    if matches!(what, What::Advertisement(_)) && admitted.asked.uses_former_name(&admitted.route) {
-        return answers::renamed(request.uri(), &admitted.route.name);
+    // Access was checked against the current name, so the client may learn it. Git follows
+    // redirects only on its first request; later requests to a former name are served in place.
+    if matches!(endpoint, GitEndpoint::Advertisement(_)) && admitted.target.uses_former_name(&admitted.route) {
+        return responses::renamed(request.uri(), &admitted.route.name);
     }
-    match what {
-        _ if access == Access::Write => front.push(admitted, request).await,
-        What::Request(Service::UploadArchive) => {
-            front.fetch(admitted, ReadService::UploadArchive, request).await
+    match endpoint {
+        _ if access == Access::Write => frontend.push(admitted, request).await,
+        GitEndpoint::Request(GitService::UploadArchive) => {
+            frontend.fetch(admitted, ReadService::UploadArchive, request).await
         }
-        What::Request(_) => front.fetch(admitted, ReadService::UploadPack, request).await,
-        What::Advertisement(_) | What::Dumb => front.advertise(admitted, request.headers()).await,
+        GitEndpoint::Request(_) => frontend.fetch(admitted, ReadService::UploadPack, request).await,
+        GitEndpoint::Advertisement(_) | GitEndpoint::Dumb => frontend.advertise(admitted, request.headers()).await,
     }
 }
 
-/// Why nobody can tell what a client shows.
+/// Why the `Authorization` header is unusable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Unclear {
-    Unreadable,
-    Twice,
+enum AuthHeaderError {
+    Malformed,
+    Duplicate,
 }
 
-/// What the client shows.
-fn credentials(headers: &HeaderMap) -> Result<Option<Credentials>, Unclear> {
-    let mut shown = headers.get_all(header::AUTHORIZATION).iter();
-    match (shown.next(), shown.next()) {
+/// Extracts the client's credentials.
+fn credentials(headers: &HeaderMap) -> Result<Option<ClientCredentials>, AuthHeaderError> {
+    let mut values = headers.get_all(header::AUTHORIZATION).iter();
+    match (values.next(), values.next()) {
         (None, _) => Ok(None),
-        (Some(one), None) => {
-            let read = one.to_str().ok().and_then(Credentials::read);
-            read.map(Some).ok_or(Unclear::Unreadable)
+        (Some(header_value), None) => {
+            let read = header_value.to_str().ok().and_then(ClientCredentials::parse);
+            read.map(Some).ok_or(AuthHeaderError::Malformed)
         }
-        (Some(_), Some(_)) => Err(Unclear::Twice),
+        (Some(_), Some(_)) => Err(AuthHeaderError::Duplicate),
     }
 }
 
-/// The same where something is pushed: 2 has no pushes, and asks for 0.
+/// Returns the protocol version for a push. Version 2 has no push, so it falls back to 0.
 fn version(headers: &HeaderMap) -> u8 {
     u8::from(protocol(headers) == Some("version=1"))
 }
 
-/// The version that a client's `Git-Protocol` asks for: nothing else of that header goes on.
+/// Returns the version requested in `Git-Protocol`. No other part of that header is forwarded.
 fn protocol(headers: &HeaderMap) -> Option<&'static str> {
     let value = headers.get("git-protocol")?.to_str().ok()?;
     let known = ["version=2", "version=1", "version=0"];
-    known.into_iter().find(|version| value.split(':').any(|word| word == *version))
+    known.into_iter().find(|version| value.split(':').any(|parameter| parameter == *version))
 }

@@ -1,27 +1,27 @@
-//! A push over smart HTTP, from the client's first byte to its report.
+//! Coordinates a push over smart HTTP, from the request to the status report.
 //!
-//! The router receives a push once and streams it to all copies at once; opens it in SQL when enough are
-//! ready; has the voters prepare; counts votes; commits where a quorum agrees; writes the outcome;
-//! and only then tells the client `ok`. A client that goes away before the push is open takes it
-//! along; after that it is brought to its end whoever listens. What is not known to have ended well is
-//! never reported as `ok`. Who may push is judged by whoever calls this.
+//! The router streams the pack to all replicas, opens the push in the database once a quorum is
+//! ready, collects votes, commits if a quorum agrees, and records the outcome. Only then does it
+//! report `ok`. A client disconnect cancels a push that is not yet open; an open push always runs
+//! to completion. An unknown outcome is never reported as `ok`. The caller is responsible for
+//! authorization.
 
-use super::detector::{Ended, Sight};
-use super::names::Names;
-use super::views::Views;
+use super::detector::{RequestOutcome, LocalHealth};
+use super::route_cache::RouteCache;
+use super::health_tracker::HealthTracker;
 use crate::body::ByteStream;
 use crate::config::PushConfig;
-use crate::database::pushes::Place;
-use crate::database::standing::State;
+use crate::database::pushes::PushReplica;
+use crate::database::health::DatabaseState;
 use crate::database::{self, Database, repairs, repositories};
-use crate::fleet::Agents;
-use crate::model::chance::Chance;
+use crate::fleet::AgentClient;
+use crate::model::rng::Rng;
 use crate::model::checksum::ChecksumKey;
 use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
-use crate::queue::Nudge;
+use crate::queue::ReconcileTrigger;
 use crate::repair::{Repair, library};
-use crate::settle::{Bounds as SettleBounds, Ended as Settled, Settler};
+use crate::settle::{RecoveryTimeouts as SettleBounds, RecoveryOutcome as Settled, PushRecovery};
 use crate::shutdown::Shutdown;
 use crate::telemetry::PushMetrics;
 use bytes::Bytes;
@@ -30,168 +30,169 @@ use std::time::Duration;
 
 mod advertise;
 pub mod commands;
-mod fan;
-mod line;
-mod own;
+mod fanout;
+mod write_queue;
+mod ref_update;
 pub mod pktline;
 mod policy;
-mod ready;
+mod upload;
 mod receive;
 mod report;
-mod verdict;
-mod view;
+mod commit;
+mod snapshot;
 
-pub use advertise::{advertise, advertise_nothing};
-pub use own::{change, is_empty, populate, set_head};
-pub use policy::judge::Judge;
-pub use receive::{receive_pack, turn_away};
+pub use advertise::{advertise, advertise_empty};
+pub use ref_update::{update_refs, is_empty, populate, set_head};
+pub use policy::pre_receive::PreReceiveHook;
+pub use receive::{receive_pack, reject_unavailable};
 
-/// The repair by which workers settle pushes.
-const SETTLE: &str = "settle";
+/// Name of the repair with which workers recover pushes.
+const RECOVERY_REPAIR: &str = "settle";
 
-/// What is said while SQL is away.
-const AWAY: &str = "the database is away: nobody can push now";
+/// Error message while the database is down.
+const DATABASE_DOWN_MESSAGE: &str = "pushes are unavailable: the database is down";
 
-/// How pushes are taken.
+/// Push configuration.
 #[derive(Debug, Clone)]
-pub struct Settings {
-    /// References that no client's push may change: names, or beginnings that end in `*`.
+pub struct PushSettings {
+    /// Refs that clients may not change: full names, or prefixes ending in `*`.
     pub protected: Vec<String>,
     /// Refs that are not advertised to clients and that clients cannot update.
     pub hidden_refs: HiddenRefs,
-    /// Largest pack in bytes; 0: no bound.
-    pub largest: u64,
-    /// Most references that one push may change.
-    pub references: usize,
-    /// How long a push waits for those before it.
-    pub line: Duration,
-    /// How long an open push is its router's without a renewal.
+    /// Maximum pack size in bytes. 0 means unlimited.
+    pub max_pack_size: u64,
+    /// Maximum number of ref updates in one push.
+    pub max_ref_updates: usize,
+    /// How long a push waits for earlier pushes.
+    pub queue_timeout: Duration,
+    /// Lease duration of an open push.
     pub lease: Duration,
-    /// How long a copy may take no byte that the router has for it.
-    pub stall: Duration,
-    /// How long a copy may take to list its references.
-    pub listing: Duration,
-    /// How long a short call to an agent may take.
-    pub call: Duration,
-    /// Longest silence of an agent that checks a pack.
-    pub quiet: Duration,
-    /// How long the rest is waited for once a quorum has answered.
-    pub patience: Duration,
-    /// How often a client that waits is shown that somebody is there.
-    pub alive: Duration,
-    /// How long the outcome is tried to be written while SQL is away.
-    pub outcome: Duration,
+    /// How long a replica may accept no data before it is dropped.
+    pub stall_timeout: Duration,
+    /// Timeout for listing a replica's refs.
+    pub list_refs_timeout: Duration,
+    /// Timeout for short agent calls.
+    pub rpc_timeout: Duration,
+    /// Idle timeout for an agent that is checking a pack.
+    pub idle_timeout: Duration,
+    /// How long to wait for the remaining replicas after a quorum has responded.
+    pub straggler_timeout: Duration,
+    /// Interval between keepalives to a waiting client.
+    pub keepalive_interval: Duration,
+    /// How long to retry recording the outcome while the database is down.
+    pub record_timeout: Duration,
 }
 
-impl Default for Settings {
+impl Default for PushSettings {
     fn default() -> Self {
         Self {
             protected: Vec::new(),
             hidden_refs: HiddenRefs::default(),
-            largest: 10 << 30,
-            references: 100_000,
-            line: Duration::from_secs(30),
+            max_pack_size: 10 << 30,
+            max_ref_updates: 100_000,
+            queue_timeout: Duration::from_secs(30),
             lease: Duration::from_secs(20),
-            stall: Duration::from_secs(10),
-            listing: Duration::from_secs(30),
-            call: Duration::from_secs(10),
-            quiet: Duration::from_secs(15),
-            patience: Duration::from_secs(2),
-            alive: Duration::from_secs(5),
-            outcome: Duration::from_secs(10),
+            stall_timeout: Duration::from_secs(10),
+            list_refs_timeout: Duration::from_secs(30),
+            rpc_timeout: Duration::from_secs(10),
+            idle_timeout: Duration::from_secs(15),
+            straggler_timeout: Duration::from_secs(2),
+            keepalive_interval: Duration::from_secs(5),
+            record_timeout: Duration::from_secs(10),
         }
     }
 }
 
-impl Settings {
-    /// As configured.
+impl PushSettings {
+    /// Builds the settings from the configuration.
     #[must_use]
-    pub fn of(config: &PushConfig) -> Self {
+    pub fn from_config(config: &PushConfig) -> Self {
         Self {
             protected: config.protected.clone(),
-            largest: u64::try_from(config.largest).unwrap_or(0),
-            references: config.references,
-            line: config.line,
+            max_pack_size: u64::try_from(config.max_pack_size).unwrap_or(0),
+            max_ref_updates: config.max_ref_updates,
+            queue_timeout: config.queue_timeout,
             lease: config.lease,
-            stall: config.stall,
+            stall_timeout: config.stall_timeout,
             ..Self::default()
         }
     }
 }
 
-/// What pushes are taken with.
+/// Shared state and dependencies for coordinating pushes.
 #[derive(Debug)]
-pub struct Pushing {
-    /// Where pushes are put in order.
+pub struct PushCoordinator {
+    /// The database, which serializes pushes.
     pub database: Database,
-    /// Whom it calls, in its own name.
-    pub agents: Agents,
-    /// The key of checksums.
+    /// Agent client with the router's credentials.
+    pub agents: AgentClient,
+    /// The fleet's checksum key.
     pub checksum_key: ChecksumKey,
-    /// The router's own name, for the rows of its pushes.
+    /// The router's name, recorded in its push rows.
     pub router: String,
-    /// How.
-    pub settings: Settings,
-    /// The operator's own judge of pushes, where there is one.
-    pub judge: Option<Judge>,
-    /// Wants goals evaluated, where copies were left behind.
-    pub nudge: Nudge,
-    /// The names of the router that this belongs to: they forget a repository of which a copy was left behind.
-    pub names: OnceLock<Arc<Names>>,
-    /// What that router thinks of fileservers: pushes teach it as reads do.
-    pub views: OnceLock<Arc<Views>>,
-    /// What is counted.
+    /// Push configuration.
+    pub settings: PushSettings,
+    /// The pre-receive hook, if configured.
+    pub pre_receive_hook: Option<PreReceiveHook>,
+    /// Triggers goal evaluation when a replica misses a push.
+    pub reconcile_trigger: ReconcileTrigger,
+    /// The router's route cache, invalidated when a replica misses a push.
+    pub route_cache: OnceLock<Arc<RouteCache>>,
+    /// The router's fileserver health tracker, updated by pushes as well as reads.
+    pub health_tracker: OnceLock<Arc<HealthTracker>>,
+    /// Push metrics.
     pub metrics: PushMetrics,
-    /// Jitter.
-    pub chance: Arc<Chance>,
-    /// Owns pushes that are open: a router that stops waits for them.
+    /// Source of jitter.
+    pub rng: Arc<Rng>,
+    /// Tracks open pushes, so that shutdown waits for them.
     pub tasks: Shutdown,
 }
 
-impl Pushing {
-    /// Settles a repository's open push if its router is gone, or if it is `own` (number and epoch).
-    async fn settle(&self, id: RepositoryId, own: Option<(i64, i64)>) -> database::Result<Settled> {
-        let (database, agents, bounds) = (&self.database, &self.agents, self.bounds(id).await?);
-        let settler = Settler { database, agents, by: &self.router, bounds, progress: None };
-        settler.settle(id, own).await
+impl PushCoordinator {
+    /// Recovers a repository's open push if its lease has expired or it matches `own`, an ID and
+    /// epoch.
+    async fn recover_push(&self, id: RepositoryId, own: Option<(i64, i64)>) -> database::Result<Settled> {
+        let (database, agents, timeouts) = (&self.database, &self.agents, self.recovery_timeouts(id).await?);
+        let recovery = PushRecovery { database, agents, owner: &self.router, timeouts, progress: None };
+        recovery.recover(id, own).await
     }
 
-    /// Nothing stands still here for longer than it may in a worker that does the same: by the repair's text that
-    /// controllers go by, which SQL has, or by the program's own.
-    async fn bounds(&self, id: RepositoryId) -> database::Result<SettleBounds> {
-        let texts = repairs::texts(&self.database).await?;
-        let kept = texts.get(SETTLE).and_then(|text| Repair::parse(SETTLE, SETTLE, text).ok());
-        let repair = kept.or_else(|| library::shipped().ok()?.get(SETTLE).cloned());
+    /// Returns the recovery timeouts. The stall timeout matches that of workers: it comes from the
+    /// repair definition stored in the database, or else the built-in one.
+    async fn recovery_timeouts(&self, id: RepositoryId) -> database::Result<SettleBounds> {
+        let texts = repairs::definitions(&self.database).await?;
+        let stored = texts.get(RECOVERY_REPAIR).and_then(|text| Repair::parse(RECOVERY_REPAIR, RECOVERY_REPAIR, text).ok());
+        let repair = stored.or_else(|| library::shipped().ok()?.get(RECOVERY_REPAIR).cloned());
         let bytes = repositories::by_id(&self.database, id).await?.map_or(0, |row| row.bytes);
-        let longest = repair.and_then(|repair| u64::try_from(repair.deadline.for_bytes(bytes)).ok());
-        let standstill = longest.map(Duration::from_millis);
-        let Settings { lease, patience, .. } = self.settings;
-        Ok(SettleBounds { lease, patience, standstill, ..SettleBounds::default() })
+        let deadline_ms = repair.and_then(|repair| u64::try_from(repair.deadline.for_bytes(bytes)).ok());
+        let stall_timeout = deadline_ms.map(Duration::from_millis);
+        let PushSettings { lease, straggler_timeout, .. } = self.settings;
+        Ok(SettleBounds { lease, straggler: straggler_timeout, stall: stall_timeout, ..SettleBounds::default() })
     }
 
-    /// Why nobody can push as the database stands, by its keeper's last look: known before anybody sends much, and said
-    /// in the log by the keeper, once.
-    fn without_writes(&self) -> Option<&'static str> {
-        match self.database.standing().state {
-            State::Here => None,
-            State::ReadOnly { .. } | State::Waiting { .. } | State::Unwritable { .. } => {
-                Some("the database takes no writes: nobody can push now")
+    /// Returns why the database cannot accept pushes, according to the pool monitor. This rejects
+    /// pushes before the upload, and the monitor has already logged the cause.
+    fn database_unavailable(&self) -> Option<&'static str> {
+        match self.database.health().state {
+            DatabaseState::Available => None,
+            DatabaseState::ReadOnly { .. } | DatabaseState::WaitingForStandby { .. } | DatabaseState::Unwritable { .. } => {
+                Some("pushes are unavailable: the database is not writable")
             }
-            State::Away { .. } => Some(AWAY),
+            DatabaseState::Down { .. } => Some(DATABASE_DOWN_MESSAGE),
         }
     }
 
-    /// Whether this router has given a copy's fileserver up.
-    fn is_offline(&self, place: &Place) -> bool {
+    /// Returns whether this router has marked the replica's fileserver offline.
+    fn is_offline(&self, replica: &PushReplica) -> bool {
         let now = tokio::time::Instant::now();
-        self.views.get().is_some_and(|views| views.seen(place.id, now).sight == Sight::Offline)
+        self.health_tracker.get().is_some_and(|health_tracker| health_tracker.snapshot(replica.id, now).health == LocalHealth::Offline)
     }
 
-    /// Notes what came of asking a copy to take a push, and what that says of its fileserver.
-    fn tried(&self, place: &Place, outcome: &str, ended: Ended) {
-        self.metrics.tried(outcome);
-        if let Some(views) = self.views.get() {
-            views.begin(place.id, &place.end).end(ended);
+    /// Records the result of a push request to a replica in the metrics and the health tracker.
+    fn record_try(&self, replica: &PushReplica, outcome: &str, result: RequestOutcome) {
+        self.metrics.uploaded(outcome);
+        if let Some(health_tracker) = self.health_tracker.get() {
+            health_tracker.begin(replica.id, &replica.endpoint).end(result);
         }
     }
 
@@ -200,40 +201,40 @@ impl Pushing {
     }
 }
 
-/// A push that may be made.
+/// An authorized push.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Pushed {
-    /// To which repository.
+pub struct PushContext {
+    /// The target repository.
     pub repository: RepositoryId,
-    /// By whom, as the authorizer named them.
+    /// The user name returned by the authorizer.
     pub pusher: String,
 }
 
-/// An answer to be given over HTTP.
-pub struct Answer {
-    /// Its status.
+/// The HTTP response to a push request.
+pub struct PushResponse {
+    /// HTTP status code.
     pub status: u16,
-    /// Its type.
+    /// Content type.
     pub content_type: &'static str,
-    /// Its body. Never empty.
+    /// Response body. Never empty.
     pub body: ByteStream,
 }
 
-impl std::fmt::Debug for Answer {
-    fn fmt(&self, to: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        write!(to, "Answer {{ {} {} }}", self.status, self.content_type)
+impl std::fmt::Debug for PushResponse {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "PushResponse {{ {} {} }}", self.status, self.content_type)
     }
 }
 
-impl Answer {
-    fn whole(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Self {
+impl PushResponse {
+    fn complete(status: u16, content_type: &'static str, body: impl Into<Bytes>) -> Self {
         let body: Bytes = body.into();
         Self { status, content_type, body: Box::pin(futures::stream::iter([Ok(body)])) }
     }
 
-    /// A sentence for people, where no report can be given.
-    fn sentence(status: u16, why: &str) -> Self {
-        Self::whole(status, "text/plain; charset=utf-8", format!("{why}\n"))
+    /// Builds a plain-text response, for when no status report is possible.
+    fn plain_text(status: u16, message: &str) -> Self {
+        Self::complete(status, "text/plain; charset=utf-8", format!("{message}\n"))
     }
 }
 

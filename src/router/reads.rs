@@ -1,22 +1,22 @@
 //! Routes a read: tries replicas in turn until one responds, then streams that response.
 //!
-//! A fileserver failure counts toward marking the fileserver offline, and the retry spends retry budget. A git failure
-//! does neither, because the request may have caused it; see [`super::diagnosis`]. No retry follows the first byte
-//! sent to the client.
+//! A fileserver failure counts toward marking the fileserver offline, and the retry spends retry
+//! budget. A git failure does neither, because the request may have caused it; see
+//! [`super::diagnosis`]. No retry follows the first byte sent to the client.
 
-use super::Settings;
-use super::choose::{self, Taste};
-use super::detector::Ended;
+use super::RouterSettings;
+use super::balancer::{self, ReadPreference};
+use super::detector::RequestOutcome;
 use super::diagnosis::{Failures, SuspectReplicas};
-use super::hold::{self, Buffered};
-use super::names::{Asked, Names};
-use super::replay::Replay;
-use super::views::{Trying, Views};
-use crate::database::routing::{Place, Route};
-use crate::fleet::{Agents, CallError, Class, Frames, GitRead};
-use crate::model::chance::Chance;
+use super::response_buffer::{self, Buffered};
+use super::route_cache::{GitRequestTarget, RouteCache};
+use super::replay::ReplayableBody;
+use super::health_tracker::{RequestGuard, HealthTracker};
+use crate::database::routing::{ReadReplica, Route};
+use crate::fleet::{AgentClient, CallError, ErrorClass, Frames, GitReadOptions};
+use crate::model::rng::Rng;
 use crate::model::id::RepositoryId;
-use crate::model::wire::RefusalCode;
+use crate::model::wire::RpcErrorCode;
 use crate::model::wire::read::{FailureKind, Frame, GitFailure};
 use crate::telemetry::metrics::router::RouterMetrics;
 use bytes::Bytes;
@@ -30,53 +30,55 @@ use tokio::time::Instant;
 const PAUSE: Duration = Duration::from_millis(250);
 /// Maximum number of tries for one request, over all replicas and rounds.
 pub const MAX_TRIES: u32 = 16;
-/// Maximum size in bytes of a request that fits in socket buffers. A larger request can stall or break the connection
-/// to a healthy agent, so its transport errors do not count against the fileserver.
+/// Maximum size in bytes of a request that fits in socket buffers. A larger request can stall or
+/// break the connection to a healthy agent, so its transport errors do not count against the
+/// fileserver.
 const SMALL_REQUEST: usize = 64 * 1024;
-/// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares a pack.
+/// Maximum pause in an agent's response. Git sends a keepalive every five seconds while it prepares
+/// a pack.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(90);
 
-/// What reads are made with.
+/// Routes reads to replicas.
 #[derive(Debug)]
-pub struct Reads {
-    /// Bounds and habits.
-    pub settings: Arc<Settings>,
-    /// Calls agents.
-    pub agents: Agents,
-    /// What is thought of fileservers.
-    pub views: Arc<Views>,
+pub struct ReadRouter {
+    /// Router configuration.
+    pub settings: Arc<RouterSettings>,
+    /// Agent client.
+    pub agents: AgentClient,
+    /// Tracks fileserver health.
+    pub health_tracker: Arc<HealthTracker>,
     /// Replicas to try last.
     pub suspects: Arc<SuspectReplicas>,
-    /// Looks repositories up again between rounds.
-    pub names: Arc<Names>,
-    /// What is counted.
+    /// Resolves the route again between rounds.
+    pub route_cache: Arc<RouteCache>,
+    /// Router metrics.
     pub metrics: Arc<RouterMetrics>,
-    /// Spreads equals.
-    pub chance: Arc<Chance>,
+    /// Source of jitter and tie-breaking.
+    pub rng: Arc<Rng>,
 }
 
-/// Why a read did not begin.
+/// Why a read could not start.
 #[derive(Debug, thiserror::Error)]
 pub enum ReadError {
-    /// Nobody can read this.
+    /// The request is invalid on every replica.
     #[error("{0}")]
-    Wrong(String),
-    /// No copy could be read, for now.
-    #[error("no copy of it can be read just now")]
-    NoCopy,
-    /// As many retries as may.
-    #[error("too many reads are being tried again")]
-    Spent,
+    InvalidRequest(String),
+    /// No replica is currently readable.
+    #[error("no replica of this repository is available")]
+    NoReplica,
+    /// The retry budget is exhausted.
+    #[error("too many reads are being retried")]
+    RetryBudgetExhausted,
 }
 
-/// A read that began.
+/// A read whose response has started.
 #[derive(Debug)]
-pub struct Begun {
-    /// Its first bytes.
+pub struct StartedRead {
+    /// The buffered start of the response.
     pub head: Vec<Bytes>,
     /// The remainder of the response.
     pub rest: Remainder,
-    /// How many copies were tried.
+    /// Number of tries, over all replicas.
     pub tries: u32,
 }
 
@@ -94,10 +96,10 @@ pub enum Remainder {
 /// A response that is committed to one replica.
 pub struct ResponseStream {
     frames: Frames,
-    trying: Trying,
+    request_guard: RequestGuard,
     small_request: bool,
     id: RepositoryId,
-    place: Place,
+    replica: ReadReplica,
     /// Failures on the replicas tried earlier. They are diagnosed when git exits on this replica.
     failures: Failures,
     suspects: Arc<SuspectReplicas>,
@@ -105,7 +107,7 @@ pub struct ResponseStream {
 
 impl std::fmt::Debug for ResponseStream {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.debug_struct("ResponseStream").field("trying", &self.trying).finish_non_exhaustive()
+        f.debug_struct("ResponseStream").field("trying", &self.request_guard).finish_non_exhaustive()
     }
 }
 
@@ -119,19 +121,19 @@ impl ResponseStream {
             Ok(Some(Ok(Frame::Data(block)))) => Ok(Some(block)),
             Ok(Some(Ok(Frame::Exit(result)))) => {
                 if let Err(failure) = &result {
-                    self.failures.push(&self.place, failure.clone());
+                    self.failures.push(&self.replica, failure.clone());
                 }
                 self.suspects.diagnose(self.id, &self.failures, result.is_ok());
                 result.map(|()| None).map_err(|failure| io::Error::other(failure.reason))
             }
             Ok(Some(Err(error))) => {
                 if self.small_request {
-                    self.trying.broke();
+                    self.request_guard.record_stream_failure();
                 }
                 Err(io::Error::other(error))
             }
             Ok(None) | Err(_) => {
-                Err(io::Error::other(format!("{} stopped sending data", self.place.end.name)))
+                Err(io::Error::other(format!("{} stopped sending data", self.replica.endpoint.name)))
             }
         }
     }
@@ -149,8 +151,8 @@ enum TryOutcome {
 
 /// The state of a request across rounds.
 struct PendingRead<'a> {
-    ask: &'a GitRead,
-    replay: Option<Replay>,
+    request: &'a GitReadOptions,
+    replay: Option<ReplayableBody>,
     deadline: Instant,
     tries: u32,
 }
@@ -161,27 +163,27 @@ impl PendingRead<'_> {
     }
 }
 
-impl Reads {
+impl ReadRouter {
     /// Starts a read. `replay` is the request body, or `None` for the advertisement.
     ///
     /// # Errors
     /// As [`ReadError`].
     pub async fn begin(
         &self,
-        asked: &Asked,
+        target: &GitRequestTarget,
         mut route: Arc<Route>,
-        ask: &GitRead,
-        replay: Option<Replay>,
-    ) -> Result<Begun, ReadError> {
-        self.agents.budget().earn();
+        request: &GitReadOptions,
+        replay: Option<ReplayableBody>,
+    ) -> Result<StartedRead, ReadError> {
+        self.agents.budget().deposit();
         let mut read =
-            PendingRead { ask, replay, deadline: Instant::now() + self.settings.deadline, tries: 0 };
+            PendingRead { request, replay, deadline: Instant::now() + self.settings.deadline, tries: 0 };
         let mut backoff = PAUSE;
         loop {
             if let Some((head, rest)) = self.round(&route, &mut read).await? {
-                return Ok(Begun { head, rest, tries: read.tries });
+                return Ok(StartedRead { head, rest, tries: read.tries });
             }
-            let pause = self.chance.around(backoff);
+            let pause = self.rng.jitter(backoff);
             if !read.may_try_at(Instant::now() + pause) {
                 return Err(no_replica(route.id, read.tries));
             }
@@ -189,10 +191,10 @@ impl Reads {
             if read.tries > 0 {
                 backoff *= 2;
             }
-            // Another copy may be in sync by now, or an address be another.
-            match self.names.find(asked).await {
+            // Another replica may have caught up, or an address may have changed.
+            match self.route_cache.resolve(target).await {
                 Ok(Some(found)) => route = found,
-                Ok(None) => return Err(ReadError::NoCopy),
+                Ok(None) => return Err(ReadError::NoReplica),
                 Err(_) => {}
             }
         }
@@ -204,30 +206,31 @@ impl Reads {
         route: &Route,
         read: &mut PendingRead<'_>,
     ) -> Result<Option<(Vec<Bytes>, Remainder)>, ReadError> {
-        let places = self.order(route);
+        let replicas = self.order(route);
         let (mut failures, mut rejection) = (Failures::default(), None);
-        let (mut again, mut is_retry) = (places.is_empty(), read.tries > 0);
-        for (index, place) in places.iter().enumerate() {
+        let (mut retryable, mut is_retry) = (replicas.is_empty(), read.tries > 0);
+        for (index, replica) in replicas.iter().enumerate() {
             let now = Instant::now();
-            // Two replicas can have the same corruption, so a third is tried too, unless it is offline.
+            // Two replicas can have the same corruption, so a third is tried too, unless it is
+            // offline.
             if !read.may_try_at(now)
-                || (failures.are_shared() && !self.views.seen(place.fileserver, now).may_try)
+                || (failures.are_shared() && !self.health_tracker.snapshot(replica.fileserver, now).may_try)
             {
                 break;
             }
-            let last = index + 1 == places.len() || read.replay.as_ref().is_some_and(Replay::is_streamed);
-            let body = read.replay.as_mut().map(Replay::body);
+            let last = index + 1 == replicas.len() || read.replay.as_ref().is_some_and(ReplayableBody::is_streamed);
+            let body = read.replay.as_mut().map(ReplayableBody::body);
             if matches!(body, Some(None)) {
                 // The request was too large to buffer, and the previous try consumed it.
-                again = false;
+                retryable = false;
                 break;
             }
-            if std::mem::take(&mut is_retry) && rejection.is_none() && !self.agents.budget().take() {
-                return Err(ReadError::Spent);
+            if std::mem::take(&mut is_retry) && rejection.is_none() && !self.agents.budget().try_withdraw() {
+                return Err(ReadError::RetryBudgetExhausted);
             }
             read.tries += 1;
-            let until = self.until(read.deadline, last && !failures.are_shared());
-            match self.attempt(route.id, place, read.ask, body.flatten(), until).await {
+            let until = self.try_deadline(read.deadline, last && !failures.are_shared());
+            match self.attempt(route.id, replica, read.request, body.flatten(), until).await {
                 TryOutcome::Served(head) => {
                     self.suspects.diagnose(route.id, &failures, true);
                     return Ok(Some((head, Remainder::Complete)));
@@ -237,97 +240,99 @@ impl Reads {
                     return Ok(Some((head, Remainder::Streaming(stream))));
                 }
                 TryOutcome::GitFailed(head, failure) => match failure.kind {
-                    FailureKind::BadBody => return Err(ReadError::Wrong(failure.reason)),
+                    FailureKind::BadBody => return Err(ReadError::InvalidRequest(failure.reason)),
                     FailureKind::InvalidRequest => return Ok(Some((head, Remainder::Failed(failure.kind)))),
                     kind => {
                         // An advertisement has no client input to reject.
                         rejection = read.replay.is_some().then_some((head, Remainder::Failed(kind)));
-                        failures.push(place, failure);
+                        failures.push(replica, failure);
                     }
                 },
                 TryOutcome::Inconclusive => {}
-                TryOutcome::CallFailed(error) if error.class() == Class::GiveUp => {
+                TryOutcome::CallFailed(error) if error.class() == ErrorClass::Fatal => {
                     return Err(give_up(error));
                 }
                 TryOutcome::CallFailed(error) => {
-                    again |= error.class() == Class::Again;
-                    is_retry = error.class() == Class::Again || error.is_the_fileservers();
+                    retryable |= error.class() == ErrorClass::Retry;
+                    is_retry = error.class() == ErrorClass::Retry || error.is_fileserver_fault();
                 }
             }
         }
         self.suspects.diagnose(route.id, &failures, false);
-        if rejection.is_some() || again { Ok(rejection) } else { Err(no_replica(route.id, read.tries)) }
+        if rejection.is_some() || retryable { Ok(rejection) } else { Err(no_replica(route.id, read.tries)) }
     }
 
-    /// Copies in the order in which they are tried.
-    fn order(&self, route: &Route) -> Vec<Place> {
+    /// Returns the replicas in the order to try them.
+    fn order(&self, route: &Route) -> Vec<ReadReplica> {
         let now = Instant::now();
-        let taste = Taste { rack: &self.settings.rack, overload: self.settings.overload };
-        let mut order = choose::order(&route.copies, |id| self.views.seen(id, now), taste, &self.chance);
-        order.good.sort_by_cached_key(|at| {
-            route.copies.get(*at).is_some_and(|place| self.suspects.contains(route.id, place.fileserver, now))
+        let preference = ReadPreference { rack: &self.settings.rack, max_load_average: self.settings.max_load_average };
+        let mut order = balancer::order(&route.replicas, |id| self.health_tracker.snapshot(id, now), preference, &self.rng);
+        order.preferred.sort_by_cached_key(|index| {
+            route.replicas.get(*index).is_some_and(|replica| self.suspects.contains(route.id, replica.fileserver, now))
         });
-        order.good.iter().chain(&order.resort).filter_map(|at| route.copies.get(*at).cloned()).collect()
+        order.preferred.iter().chain(&order.last_resort).filter_map(|index| route.replicas.get(*index).cloned()).collect()
     }
 
-    /// The last copy that can be tried gets all the time there is; others a share of it.
-    fn until(&self, deadline: Instant, last: bool) -> Instant {
-        if last { deadline } else { deadline.min(Instant::now() + self.settings.patience) }
+    /// Returns the deadline of one try. The last replica gets all remaining time, and others get
+    /// the per-try timeout.
+    fn try_deadline(&self, deadline: Instant, last: bool) -> Instant {
+        if last { deadline } else { deadline.min(Instant::now() + self.settings.per_try_timeout) }
     }
 
     async fn attempt(
         &self,
         id: RepositoryId,
-        place: &Place,
-        ask: &GitRead,
+        replica: &ReadReplica,
+        request: &GitReadOptions,
         body: Option<reqwest::Body>,
         until: Instant,
     ) -> TryOutcome {
-        let mut trying = self.views.begin(place.fileserver, &place.end);
+        let mut request_guard = self.health_tracker.begin(replica.fileserver, &replica.endpoint);
         let small_request = body
             .as_ref()
             .is_none_or(|body| body.as_bytes().is_some_and(|bytes| bytes.len() <= SMALL_REQUEST));
-        let within = until.saturating_duration_since(Instant::now());
+        let timeout = until.saturating_duration_since(Instant::now());
         let buffered = async {
-            let frames = self.agents.read_git(&place.end, id, ask, body, within).await?;
-            hold::hold(frames, until).await
+            let frames = self.agents.read_git(&replica.endpoint, id, request, body, timeout).await?;
+            response_buffer::buffer_response(frames, until).await
         };
         match buffered.await {
             Ok(Buffered::Exited(head, Ok(()))) => {
-                self.metrics.tried("begun");
-                trying.end(Ended::Well);
+                self.metrics.attempted("begun");
+                request_guard.end(RequestOutcome::Success);
                 TryOutcome::Served(head)
             }
             Ok(Buffered::Streaming(head, frames)) => {
-                self.metrics.tried("begun");
-                trying.end(Ended::Well);
-                let (place, failures, suspects) =
-                    (place.clone(), Failures::default(), Arc::clone(&self.suspects));
-                let stream = ResponseStream { frames, trying, small_request, id, place, failures, suspects };
+                self.metrics.attempted("begun");
+                request_guard.end(RequestOutcome::Success);
+                let (replica, failures, suspects) =
+                    (replica.clone(), Failures::default(), Arc::clone(&self.suspects));
+                let stream = ResponseStream { frames, request_guard, small_request, id, replica, failures, suspects };
                 TryOutcome::Streaming(head, Box::new(stream))
             }
             Ok(Buffered::Exited(head, Err(failure))) => {
-                self.metrics.tried("git-failed");
+                self.metrics.attempted("git-failed");
                 TryOutcome::GitFailed(head, failure)
             }
             Ok(Buffered::NoOutput) => {
-                self.metrics.tried("git-timed-out");
+                self.metrics.attempted("git-timed-out");
                 TryOutcome::Inconclusive
             }
             Err(error) => {
-                self.metrics.tried(error.word());
-                tracing::debug!(repository.id = id.0, fileserver.name = place.end.name, %error, "read failed");
-                if error.is_the_fileservers() {
-                    // Earlier tries of an expensive request may have left too little time for this one.
+                self.metrics.attempted(error.metric_label());
+                tracing::debug!(repository.id = id.0, fileserver.name = replica.endpoint.name, %error, "read failed");
+                if error.is_fileserver_fault() {
+                    // Earlier tries of an expensive request may have left too little time for this
+                    // one.
                     let rushed =
-                        matches!(error, CallError::TimedOut { .. }) && within < self.settings.patience / 2;
+                        matches!(error, CallError::TimedOut { .. }) && timeout < self.settings.per_try_timeout / 2;
                     if rushed || !small_request {
                         return TryOutcome::Inconclusive;
                     }
-                    trying.end(Ended::Badly);
+                    request_guard.end(RequestOutcome::Failure);
                 }
-                if matches!(&error, CallError::Refused(refusal) if refusal.code == RefusalCode::Busy) {
-                    self.views.busy(place.fileserver, Instant::now());
+                if matches!(&error, CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::Busy) {
+                    self.health_tracker.mark_busy(replica.fileserver, Instant::now());
                 }
                 TryOutcome::CallFailed(error)
             }
@@ -337,14 +342,14 @@ impl Reads {
 
 fn no_replica(id: RepositoryId, tries: u32) -> ReadError {
     tracing::warn!(repository.id = id.0, tries, "no replica could serve the read");
-    ReadError::NoCopy
+    ReadError::NoReplica
 }
 
 fn give_up(error: CallError) -> ReadError {
     match error {
-        CallError::Refused(refusal) if refusal.code == RefusalCode::BadRequest => {
-            ReadError::Wrong(refusal.message)
+        CallError::Rejected(rpc_error) if rpc_error.code == RpcErrorCode::BadRequest => {
+            ReadError::InvalidRequest(rpc_error.message)
         }
-        _ => ReadError::NoCopy,
+        _ => ReadError::NoReplica,
     }
 }

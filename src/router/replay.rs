@@ -1,114 +1,116 @@
-//! A client's request, kept so that it can be sent to the next copy as well.
+//! Buffers a client's request so that it can be retried on another replica.
 //!
-//! Git sends all of a request before it reads the answer, and agents read all of it before they answer, so a request
-//! is taken whole where it is small. One that is larger than is kept is streamed to a single copy.
+//! Git sends a whole request before reading the response, and agents read all of it before
+//! responding, so small requests are buffered completely. A request that exceeds the buffer is
+//! streamed to a single replica.
 
-use crate::body::Due;
+use crate::body::BodyDeadline;
 use axum::body::{Body, BodyDataStream, Bytes};
 use futures::StreamExt as _;
 use std::sync::Arc;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-/// What is kept of one request: 150,000 wants and haves.
-pub const KEPT: usize = 8 << 20;
-/// What is kept of all, in KiB.
-const KEPT_OF_ALL: usize = 64 << 10;
+/// Maximum buffered size of one request, enough for about 150,000 wants and haves.
+pub const MAX_REPLAY_BYTES: usize = 8 << 20;
+/// Maximum buffered size of all requests, in KiB.
+const TOTAL_BUDGET_KIB: usize = 64 << 10;
 
-/// Room for all requests that are kept.
+/// The memory budget shared by all buffered requests.
 #[derive(Debug, Clone)]
-pub struct Room(Arc<Semaphore>);
+pub struct ReplayBudget(Arc<Semaphore>);
 
-impl Default for Room {
+impl Default for ReplayBudget {
     fn default() -> Self {
-        Self(Arc::new(Semaphore::new(KEPT_OF_ALL)))
+        Self(Arc::new(Semaphore::new(TOTAL_BUDGET_KIB)))
     }
 }
 
-/// Why a request was not taken.
+/// Why a request body could not be read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-pub enum NotTaken {
-    /// Nothing came, or too little.
+pub enum RequestBodyError {
+    /// The client sent data too slowly or not at all.
     #[error("the request stalled")]
     Stalled,
-    /// The client is gone.
-    #[error("the request was broken off")]
-    Broken,
+    /// The client disconnected.
+    #[error("the request was interrupted")]
+    Interrupted,
 }
 
-/// A request: what is kept of it, and what is not.
+/// A request body: the buffered part and any unread remainder.
 #[derive(Debug)]
-pub struct Replay {
-    kept: Vec<Bytes>,
-    rest: Option<(BodyDataStream, Due)>,
+pub struct ReplayableBody {
+    buffered: Vec<Bytes>,
+    rest: Option<(BodyDataStream, BodyDeadline)>,
     sent: bool,
-    _room: Vec<OwnedSemaphorePermit>,
+    _permits: Vec<OwnedSemaphorePermit>,
 }
 
-impl Replay {
-    /// Takes a request, as far as it is kept.
+impl ReplayableBody {
+    /// Buffers a request body up to the limits.
     ///
     /// # Errors
-    /// When the client stalls or is gone.
-    pub async fn take(body: Body, room: &Room, most: usize, mut due: Due) -> Result<Self, NotTaken> {
+    /// Fails if the client stalls or disconnects.
+    pub async fn buffer(body: Body, budget: &ReplayBudget, max_bytes: usize, mut deadline: BodyDeadline) -> Result<Self, RequestBodyError> {
         let mut blocks = body.into_data_stream();
-        let (mut kept, mut size, mut taken) = (Vec::new(), 0, Vec::new());
+        let (mut buffered, mut size, mut permits) = (Vec::new(), 0, Vec::new());
         loop {
-            let Some(block) = next(&mut blocks, &mut due).await? else {
-                return Ok(Self { kept, rest: None, sent: false, _room: taken });
+            let Some(block) = next(&mut blocks, &mut deadline).await? else {
+                return Ok(Self { buffered, rest: None, sent: false, _permits: permits });
             };
             size += block.len();
             let kib = u32::try_from(block.len().div_ceil(1024)).unwrap_or(u32::MAX);
-            let permit = Arc::clone(&room.0).try_acquire_many_owned(kib);
-            let full = size > most || permit.is_err();
-            kept.push(block);
-            taken.extend(permit);
+            let permit = Arc::clone(&budget.0).try_acquire_many_owned(kib);
+            let full = size > max_bytes || permit.is_err();
+            buffered.push(block);
+            permits.extend(permit);
             if full {
-                return Ok(Self { kept, rest: Some((blocks, due)), sent: false, _room: taken });
+                return Ok(Self { buffered, rest: Some((blocks, deadline)), sent: false, _permits: permits });
             }
         }
     }
 
-    /// Whether it is a lone flush: git's clients ask with it whether they may talk at all, before they send much.
+    /// Returns whether the body is a lone flush packet, with which git probes for access before a
+    /// large request.
     #[must_use]
     pub fn is_probe(&self) -> bool {
-        self.rest.is_none() && self.kept.iter().flatten().take(5).eq(b"0000")
+        self.rest.is_none() && self.buffered.iter().flatten().take(5).eq(b"0000")
     }
 
-    /// Whether it can be sent to one copy only.
+    /// Returns whether the body can be sent only once.
     #[must_use]
     pub fn is_streamed(&self) -> bool {
         self.rest.is_some()
     }
 
-    /// The request, to be sent; none: it was sent already, and is not kept whole.
+    /// Returns the body for one try, or `None` if it was streamed and is already consumed.
     pub fn body(&mut self) -> Option<reqwest::Body> {
         if let Some(rest) = self.rest.take() {
             self.sent = true;
-            let kept = futures::stream::iter(std::mem::take(&mut self.kept)).map(Ok);
+            let buffered = futures::stream::iter(std::mem::take(&mut self.buffered)).map(Ok);
             let rest = futures::stream::unfold(Some(rest), |rest| async move {
-                let (mut blocks, mut due) = rest?;
-                match next(&mut blocks, &mut due).await {
+                let (mut blocks, mut deadline) = rest?;
+                match next(&mut blocks, &mut deadline).await {
                     Ok(None) => None,
-                    Ok(Some(block)) => Some((Ok(block), Some((blocks, due)))),
+                    Ok(Some(block)) => Some((Ok(block), Some((blocks, deadline)))),
                     Err(error) => Some((Err(error), None)),
                 }
             });
-            return Some(reqwest::Body::wrap_stream(kept.chain(rest)));
+            return Some(reqwest::Body::wrap_stream(buffered.chain(rest)));
         }
         if self.sent {
             return None;
         }
-        if let [whole] = self.kept.as_slice() {
+        if let [whole] = self.buffered.as_slice() {
             return Some(whole.clone().into());
         }
-        Some(self.kept.concat().into())
+        Some(self.buffered.concat().into())
     }
 }
 
-async fn next(blocks: &mut BodyDataStream, due: &mut Due) -> Result<Option<Bytes>, NotTaken> {
-    match due.next(blocks).await {
-        Err(_) => Err(NotTaken::Stalled),
-        Ok(Some(Err(_))) => Err(NotTaken::Broken),
+async fn next(blocks: &mut BodyDataStream, deadline: &mut BodyDeadline) -> Result<Option<Bytes>, RequestBodyError> {
+    match deadline.next(blocks).await {
+        Err(_) => Err(RequestBodyError::Stalled),
+        Ok(Some(Err(_))) => Err(RequestBodyError::Interrupted),
         Ok(Some(Ok(block))) => Ok(Some(block)),
         Ok(None) => Ok(None),
     }
@@ -127,57 +129,57 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_small_request_can_be_sent_as_often_as_there_are_copies() {
-        let room = Room::default();
-        let mut one = Replay::take(body(3, 1_000), &room, KEPT, Due::default()).await.unwrap();
+    async fn small_request_can_be_replayed() {
+        let budget = ReplayBudget::default();
+        let mut replay = ReplayableBody::buffer(body(3, 1_000), &budget, MAX_REPLAY_BYTES, BodyDeadline::default()).await.unwrap();
         for _ in 0..3 {
-            let sent = one.body().unwrap();
+            let sent = replay.body().unwrap();
             assert_eq!(sent.as_bytes().map(<[u8]>::len), Some(3_000));
         }
-        drop(one);
-        assert_eq!(room.0.available_permits(), KEPT_OF_ALL, "room is given back");
+        drop(replay);
+        assert_eq!(budget.0.available_permits(), TOTAL_BUDGET_KIB, "the budget is released");
     }
 
     #[tokio::test]
-    async fn a_large_request_is_streamed_once_and_not_kept() {
-        let room = Room::default();
-        let mut one = Replay::take(body(10, 1_000), &room, 4_000, Due::default()).await.unwrap();
-        let sent = one.body().unwrap();
-        assert!(sent.as_bytes().is_none(), "a stream");
-        assert!(one.body().is_none());
+    async fn large_request_is_streamed_once() {
+        let budget = ReplayBudget::default();
+        let mut replay = ReplayableBody::buffer(body(10, 1_000), &budget, 4_000, BodyDeadline::default()).await.unwrap();
+        let sent = replay.body().unwrap();
+        assert!(sent.as_bytes().is_none(), "the body must be streamed");
+        assert!(replay.body().is_none());
     }
 
     #[tokio::test]
-    async fn a_lone_flush_is_a_probe_and_nothing_else_is() {
+    async fn only_lone_flush_is_a_probe() {
         for (text, expected) in [("0000", true), ("", false), ("000", false), ("00000000", false)] {
-            let taken = Replay::take(Body::from(text), &Room::default(), KEPT, Due::default()).await.unwrap();
-            assert_eq!(taken.is_probe(), expected, "{text}");
+            let replay = ReplayableBody::buffer(Body::from(text), &ReplayBudget::default(), MAX_REPLAY_BYTES, BodyDeadline::default()).await.unwrap();
+            assert_eq!(replay.is_probe(), expected, "{text}");
         }
     }
 
     #[tokio::test]
-    async fn when_there_is_no_room_it_is_streamed_too() {
-        let room = Room(Arc::new(Semaphore::new(1)));
-        let mut one = Replay::take(body(2, 1_000), &room, KEPT, Due::default()).await.unwrap();
-        assert!(one.body().is_some() && one.body().is_none());
+    async fn streams_when_budget_is_exhausted() {
+        let budget = ReplayBudget(Arc::new(Semaphore::new(1)));
+        let mut replay = ReplayableBody::buffer(body(2, 1_000), &budget, MAX_REPLAY_BYTES, BodyDeadline::default()).await.unwrap();
+        assert!(replay.body().is_some() && replay.body().is_none());
     }
 
     #[tokio::test]
-    async fn a_client_that_is_gone_is_no_request() {
+    async fn client_disconnect_is_an_error() {
         let broken =
             futures::stream::iter([Ok(Bytes::from_static(b"0032want")), Err(std::io::Error::other("gone"))]);
-        let taken = Replay::take(Body::from_stream(broken), &Room::default(), KEPT, Due::default()).await;
-        assert_eq!(taken.unwrap_err(), NotTaken::Broken);
+        let result = ReplayableBody::buffer(Body::from_stream(broken), &ReplayBudget::default(), MAX_REPLAY_BYTES, BodyDeadline::default()).await;
+        assert_eq!(result.unwrap_err(), RequestBodyError::Interrupted);
     }
 
     #[tokio::test]
-    async fn a_client_that_sends_a_byte_now_and_then_is_no_request_either() {
+    async fn trickling_client_times_out() {
         let slow = futures::stream::unfold((), |()| async {
             tokio::time::sleep(Duration::from_millis(5)).await;
             Some((Ok::<_, std::io::Error>(Bytes::from_static(b"0")), ()))
         });
-        let due = Due::within(Duration::from_millis(50));
-        let taken = Replay::take(Body::from_stream(slow), &Room::default(), KEPT, due).await;
-        assert_eq!(taken.unwrap_err(), NotTaken::Stalled);
+        let deadline = BodyDeadline::new(Duration::from_millis(50));
+        let result = ReplayableBody::buffer(Body::from_stream(slow), &ReplayBudget::default(), MAX_REPLAY_BYTES, deadline).await;
+        assert_eq!(result.unwrap_err(), RequestBodyError::Stalled);
     }
 }

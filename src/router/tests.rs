@@ -1,20 +1,20 @@
-//! A router over HTTP, before agents that are made of scenarios: whatever one copy does, the next one serves.
+//! Tests the router over HTTP against scripted agents, mainly failover between replicas.
 
 use super::authorize::tokens::{TokenFile, digest};
 use super::authorize::{Access, Authorizer};
-use super::{Router, Settings, push};
-use crate::database::scratch::Scratch;
+use super::{Router, RouterSettings, push};
+use crate::database::scratch::ScratchDatabase;
 use crate::database::{fileservers, repositories};
-use crate::fleet::Agents;
-use crate::model::chance::Chance;
+use crate::fleet::AgentClient;
+use crate::model::rng::Rng;
 use crate::model::checksum::{Checksum, ChecksumKey};
 use crate::model::fleet::ObjectFormat;
-use crate::model::grant::{Enrolment, GRANT_HEADER, Part, Role};
+use crate::model::grant::{Credentials, GRANT_HEADER, Component, Role};
 use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::read::{FailureKind, FailureReport, Filter, Frame, GitFailure};
-use crate::model::wire::{Refusal, RefusalCode};
-use crate::queue::Nudge;
+use crate::model::wire::read::{FailureKind, FailureReport, CloneFilter, Frame, GitFailure};
+use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::queue::ReconcileTrigger;
 use crate::shutdown::Shutdown;
 use crate::telemetry::metrics::Metrics;
 use axum::body::{Body, Bytes};
@@ -30,17 +30,17 @@ use std::time::Duration;
 use tokio::net::TcpListener;
 
 mod budget;
-mod counted;
+mod push_metrics;
 mod failures;
 
-/// What an agent does with a read.
+/// How a fake agent handles a read.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Does {
+enum AgentBehaviour {
     Serve,
     Status(u16),
     Hang,
-    LacksIt,
-    Refuse(RefusalCode),
+    MissingObject,
+    Reject(RpcErrorCode),
     BreakEarly,
     BreakLate,
     Endless,
@@ -52,16 +52,16 @@ enum Does {
     OmitExit,
 }
 
-/// One agent: what it does, and what it was asked.
+/// A fake agent: its behaviour and the requests it has received.
 #[derive(Debug, Clone)]
-struct Agent {
+struct FakeAgent {
     name: String,
-    does: Arc<Mutex<Does>>,
-    asked: Arc<Mutex<Vec<String>>>,
+    behaviour: Arc<Mutex<AgentBehaviour>>,
+    requests: Arc<Mutex<Vec<String>>>,
     reports: Arc<Mutex<Vec<FailureReport>>>,
 }
 
-const LACKS: &str = "0056ERR upload-pack: not our ref 0123456789012345678901234567890123456789";
+const MISSING_OBJECT_ERROR: &str = "0056ERR upload-pack: not our ref 0123456789012345678901234567890123456789";
 
 fn data_frame(data: impl Into<Bytes>) -> Bytes {
     Frame::Data(data.into()).encode().concat().into()
@@ -72,45 +72,46 @@ fn git_response(output: impl Into<Bytes>, result: Result<(), FailureKind>) -> Re
     [data_frame(output).to_vec(), exit.encode().concat()].concat().into_response()
 }
 
-async fn answer(State(agent): State<Agent>, request: Request) -> Response {
+async fn handle_request(State(agent): State<FakeAgent>, request: Request) -> Response {
     let (parts, body) = request.into_parts();
     let header = |name: &str| parts.headers.get(name).map_or("-", |value| value.to_str().unwrap()).to_owned();
-    assert_ne!(header(GRANT_HEADER), "-", "each request shows a grant");
+    assert_ne!(header(GRANT_HEADER), "-", "every request must carry a grant");
     if parts.uri.path().ends_with("/read-failures") {
         let report = serde_json::from_slice(&axum::body::to_bytes(body, 1024).await.unwrap()).unwrap();
         agent.reports.lock().unwrap().push(report);
         return StatusCode::NO_CONTENT.into_response();
     }
-    let said = format!("{} {} {}", parts.method, header("git-protocol"), header("trued-filters"));
-    let left: u64 = header("trued-deadline-ms").parse().expect("a deadline");
-    assert!(left <= 5_000);
-    let does = *agent.does.lock().unwrap();
+    let summary = format!("{} {} {}", parts.method, header("git-protocol"), header("trued-filters"));
+    let remaining_ms: u64 = header("trued-deadline-ms").parse().expect("deadline header");
+    assert!(remaining_ms <= 5_000);
+    let behaviour = *agent.behaviour.lock().unwrap();
     let body = axum::body::to_bytes(body, 1 << 26).await.unwrap();
-    agent.asked.lock().unwrap().push(format!("{said} {}", body.len()));
+    agent.requests.lock().unwrap().push(format!("{summary} {}", body.len()));
     let broken = || Err::<Bytes, _>(std::io::Error::other("broken"));
-    match does {
-        Does::Serve => git_response(format!("served by {}", agent.name), Ok(())),
-        Does::GitFails(kind, size) => git_response(vec![7; size], Err(kind)),
-        Does::GitHangs => {
+    match behaviour {
+        AgentBehaviour::Serve => git_response(format!("served by {}", agent.name), Ok(())),
+        AgentBehaviour::GitFails(kind, size) => git_response(vec![7; size], Err(kind)),
+        AgentBehaviour::GitHangs => {
             Body::from_stream(futures::stream::pending::<std::io::Result<Bytes>>()).into_response()
         }
-        Does::OmitExit => data_frame(vec![7; 300 << 10]).into_response(),
-        Does::Status(status) => StatusCode::from_u16(status).unwrap().into_response(),
-        Does::Hang => std::future::pending().await,
-        Does::LacksIt => git_response(LACKS, Err(FailureKind::Rejected)),
-        Does::Refuse(code) => (StatusCode::CONFLICT, axum::Json(Refusal::new(code, "no"))).into_response(),
-        Does::BreakEarly => {
+        AgentBehaviour::OmitExit => data_frame(vec![7; 300 << 10]).into_response(),
+        AgentBehaviour::Status(status) => StatusCode::from_u16(status).unwrap().into_response(),
+        AgentBehaviour::Hang => std::future::pending().await,
+        AgentBehaviour::MissingObject => git_response(MISSING_OBJECT_ERROR, Err(FailureKind::Rejected)),
+        AgentBehaviour::Reject(code) => (StatusCode::CONFLICT, axum::Json(RpcError::new(code, "no"))).into_response(),
+        AgentBehaviour::BreakEarly => {
             let blocks = [Ok(data_frame("beginning")), broken()];
             Body::from_stream(futures::stream::iter(blocks)).into_response()
         }
-        Does::Endless => {
+        AgentBehaviour::Endless => {
             let block = || Ok::<_, std::io::Error>(data_frame(vec![7; 64 << 10]));
             Body::from_stream(futures::stream::repeat_with(block)).into_response()
         }
-        Does::BreakLate => {
+        AgentBehaviour::BreakLate => {
             let large = data_frame(vec![7; 300 << 10]);
             let later = futures::stream::once(async move {
-                // What went before must be on its way: a connection that is reset takes it along.
+                // Let the earlier data reach the client, because a connection reset would discard
+                // it.
                 tokio::time::sleep(Duration::from_millis(200)).await;
                 broken()
             });
@@ -121,28 +122,28 @@ async fn answer(State(agent): State<Agent>, request: Request) -> Response {
 
 struct Fixture {
     url: String,
-    agents: Vec<Agent>,
+    agents: Vec<FakeAgent>,
     metrics: Metrics,
     shutdown: Shutdown,
-    scratch: Scratch,
+    scratch: ScratchDatabase,
 }
 
-fn part(name: &str, number: u8, role: Role) -> (Part, String) {
+fn component(name: &str, number: u8, role: Role) -> (Component, String) {
     let key = SigningKey::from_bytes(&[number; 32]);
     let public_key = STANDARD.encode(key.verifying_key().as_bytes());
-    (Part { id: name.into(), name: name.into(), role, public_key }, STANDARD.encode([number; 32]))
+    (Component { id: name.into(), name: name.into(), role, public_key }, STANDARD.encode([number; 32]))
 }
 
-async fn agent(shutdown: &Shutdown, name: &str, does: Does) -> (Agent, String) {
-    let agent = Agent {
+async fn agent(shutdown: &Shutdown, name: &str, behaviour: AgentBehaviour) -> (FakeAgent, String) {
+    let agent = FakeAgent {
         name: name.into(),
-        does: Arc::new(Mutex::new(does)),
-        asked: Arc::default(),
+        behaviour: Arc::new(Mutex::new(behaviour)),
+        requests: Arc::default(),
         reports: Arc::default(),
     };
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}", listener.local_addr().unwrap());
-    let routes = axum::Router::new().fallback(answer).with_state(agent.clone());
+    let routes = axum::Router::new().fallback(handle_request).with_state(agent.clone());
     let stop = shutdown.token();
     shutdown.spawn_once(async move {
         tokio::select! {
@@ -153,87 +154,88 @@ async fn agent(shutdown: &Shutdown, name: &str, does: Does) -> (Agent, String) {
     (agent, url)
 }
 
-pub(super) fn settings() -> Settings {
-    Settings {
+pub(super) fn settings() -> RouterSettings {
+    RouterSettings {
         name: "rt-1".into(),
         rack: "rack-0".into(),
-        requests: 4,
+        max_concurrent_requests: 4,
         deadline: Duration::from_secs(4),
-        patience: Duration::from_millis(300),
-        overload: 32_000,
-        gone_after: Duration::from_secs(1),
-        sql_away: Duration::from_mins(1),
-        remembered: 100,
+        per_try_timeout: Duration::from_millis(300),
+        max_load_average: 32_000,
+        upload_idle_timeout: Duration::from_secs(1),
+        route_cache_max_stale: Duration::from_mins(1),
+        route_cache_capacity: 100,
         hidden_refs: HiddenRefs::default(),
         send_timeout: Duration::from_secs(1),
-        filters: vec![Filter::BlobNone],
-        creates: 0,
+        filters: vec![CloneFilter::BlobNone],
+        auto_create_replicas: 0,
         fill_limit: 90,
     }
 }
 
 impl Fixture {
-    /// Agents in racks 0, 1, …; the router stands in rack 0, so the first one is tried first.
-    async fn start(does: &[Does], authorizer: Authorizer, settings: Settings) -> Self {
-        let (shutdown, scratch) = (Shutdown::new(), Scratch::sqlite().await.unwrap());
+    /// Starts agents in racks 0, 1 and so on. The router is in rack 0, so it tries the first agent
+    /// first.
+    async fn start(behaviour: &[AgentBehaviour], authorizer: Authorizer, settings: RouterSettings) -> Self {
+        let (shutdown, scratch) = (Shutdown::new(), ScratchDatabase::sqlite().await.unwrap());
         let db = scratch.database().clone();
         let (mut agents, mut ids): (Vec<_>, Vec<(FileserverId, i64)>) = (Vec::new(), Vec::new());
-        for (does, n) in does.iter().zip(0_u8..) {
+        for (behaviour, n) in behaviour.iter().zip(0_u8..) {
             let name = format!("fs-{n}");
-            let (agent, url) = agent(&shutdown, &name, *does).await;
-            let (part, _) = part(&name, n + 1, Role::Agent);
-            let id = fileservers::add(&db, &name, &format!("rack-{n}"), &url, &part).await.unwrap();
-            fileservers::count(&db, id).await.unwrap();
+            let (agent, url) = agent(&shutdown, &name, *behaviour).await;
+            let (component, _) = component(&name, n + 1, Role::Agent);
+            let id = fileservers::add(&db, &name, &format!("rack-{n}"), &url, &component).await.unwrap();
+            fileservers::mark_countable(&db, id).await.unwrap();
             agents.push(agent);
             ids.push((id, 1));
         }
         let chosen: Vec<_> = ids.iter().map(|(id, _)| *id).collect();
-        let wanted = u32::try_from(ids.len()).unwrap();
+        let replication_factor = u32::try_from(ids.len()).unwrap();
         let import =
-            repositories::plan_import(&db, "team/it", ObjectFormat::Sha1, wanted, 1, &chosen).await.unwrap();
+            repositories::plan_import(&db, "team/it", ObjectFormat::Sha1, replication_factor, 1, &chosen).await.unwrap();
         let checksum = Checksum { key: 1, sum: [7; 32] };
         repositories::finish_import(&db, import.id, &checksum, &ids).await.unwrap();
-        let (part, secret_key) = part("rt-1", 99, Role::Router);
-        let enrolment =
-            Enrolment { fleet: "f".into(), part, secret_key, parts: Vec::new(), checksum_key: None };
+        let (component, secret_key) = component("rt-1", 99, Role::Router);
+        let credentials =
+            Credentials { fleet: "f".into(), component, secret_key, components: Vec::new(), checksum_key: None };
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let (metrics, counted) = Metrics::with_router();
-        let (agents_of, chance) = (Agents::new(&enrolment).unwrap(), Arc::new(Chance::new(1)));
-        let pushing = push::Pushing {
+        let (metrics, router_metrics) = Metrics::with_router();
+        let (agent_client, rng) = (AgentClient::new(&credentials).unwrap(), Arc::new(Rng::new(1)));
+        let coordinator = push::PushCoordinator {
             database: db.clone(),
-            agents: agents_of.clone(),
+            agents: agent_client.clone(),
             checksum_key: ChecksumKey { id: 1, secret: [7; 32] },
             router: "rt-1".into(),
-            settings: push::Settings::default(),
-            judge: None,
-            nudge: Nudge::new(),
-            names: OnceLock::new(),
-            views: OnceLock::new(),
-            metrics: counted.pushes(),
-            chance: Arc::clone(&chance),
+            settings: push::PushSettings::default(),
+            pre_receive_hook: None,
+            reconcile_trigger: ReconcileTrigger::new(),
+            route_cache: OnceLock::new(),
+            health_tracker: OnceLock::new(),
+            metrics: router_metrics.pushes(),
+            rng: Arc::clone(&rng),
             tasks: shutdown.clone(),
         };
         let router = Router {
             settings,
             database: db,
-            agents: agents_of,
+            agents: agent_client,
             authorizer,
-            pushing: Arc::new(pushing),
-            metrics: Arc::new(counted),
-            chance,
+            push_coordinator: Arc::new(coordinator),
+            metrics: Arc::new(router_metrics),
+            rng,
             certificate: None,
         };
         router.start(&shutdown, listener);
         Self { url, agents, metrics, shutdown, scratch }
     }
 
-    async fn open(does: &[Does]) -> Self {
-        Self::start(does, Authorizer::new(Some(Access::Read), None, None), settings()).await
+    async fn open(behaviour: &[AgentBehaviour]) -> Self {
+        Self::start(behaviour, Authorizer::new(Some(Access::Read), None, None), settings()).await
     }
 
     async fn get(&self, path: &str) -> (StatusCode, String) {
-        told(reqwest::get(format!("{}{path}", self.url)).await.unwrap()).await
+        status_and_body(reqwest::get(format!("{}{path}", self.url)).await.unwrap()).await
     }
 
     async fn fetch(&self, body: Vec<u8>) -> reqwest::Response {
@@ -242,94 +244,94 @@ impl Fixture {
         request.header("git-protocol", "version=2:other").body(body).send().await.unwrap()
     }
 
-    fn asked(&self, n: usize) -> Vec<String> {
-        self.agents[n].asked.lock().unwrap().clone()
+    fn requests(&self, n: usize) -> Vec<String> {
+        self.agents[n].requests.lock().unwrap().clone()
     }
 
-    async fn end(self) {
+    async fn close(self) {
         self.shutdown.finish(Duration::from_secs(5)).await;
         self.scratch.close().await;
     }
 }
 
-async fn told(answer: reqwest::Response) -> (StatusCode, String) {
-    (answer.status(), answer.text().await.unwrap())
+async fn status_and_body(response: reqwest::Response) -> (StatusCode, String) {
+    (response.status(), response.text().await.unwrap())
 }
 
 const REFS: &str = "/team/it.git/info/refs?service=git-upload-pack";
 
 #[tokio::test]
-async fn whatever_one_copy_does_before_the_first_byte_the_next_one_serves() {
-    for does in [
-        Does::Status(404),
-        Does::Status(409),
-        Does::Status(403),
-        Does::Status(500),
-        Does::Status(503),
-        Does::Hang,
-        Does::GitHangs,
-        Does::LacksIt,
-        Does::BreakEarly,
+async fn fails_over_before_first_byte() {
+    for behaviour in [
+        AgentBehaviour::Status(404),
+        AgentBehaviour::Status(409),
+        AgentBehaviour::Status(403),
+        AgentBehaviour::Status(500),
+        AgentBehaviour::Status(503),
+        AgentBehaviour::Hang,
+        AgentBehaviour::GitHangs,
+        AgentBehaviour::MissingObject,
+        AgentBehaviour::BreakEarly,
     ] {
-        let all = Fixture::open(&[does, Does::Serve]).await;
-        assert_eq!(all.get(REFS).await, (StatusCode::OK, "served by fs-1".into()), "{does:?}");
-        let (status, text) = told(all.fetch(vec![1; 3_000]).await).await;
-        assert_eq!((status, text.as_str()), (StatusCode::OK, "served by fs-1"), "{does:?}");
-        assert_eq!(all.asked(1), ["GET - blob:none 0", "POST version=2 blob:none 3000"], "{does:?}");
-        assert!(all.metrics.text().unwrap().contains("trued_router_reads_saved_total 2"), "{does:?}");
-        all.end().await;
+        let fixture = Fixture::open(&[behaviour, AgentBehaviour::Serve]).await;
+        assert_eq!(fixture.get(REFS).await, (StatusCode::OK, "served by fs-1".into()), "{behaviour:?}");
+        let (status, text) = status_and_body(fixture.fetch(vec![1; 3_000]).await).await;
+        assert_eq!((status, text.as_str()), (StatusCode::OK, "served by fs-1"), "{behaviour:?}");
+        assert_eq!(fixture.requests(1), ["GET - blob:none 0", "POST version=2 blob:none 3000"], "{behaviour:?}");
+        assert!(fixture.metrics.text().unwrap().contains("trued_router_reads_saved_total 2"), "{behaviour:?}");
+        fixture.close().await;
     }
 }
 
 #[tokio::test]
-async fn a_fileserver_that_refuses_connections_is_passed_over_and_then_not_asked() {
-    let all = Fixture::open(&[Does::Serve, Does::Serve]).await;
-    let db = all.scratch.database();
-    // A port that nobody listens at.
+async fn unreachable_fileserver_is_skipped_and_marked_offline() {
+    let fixture = Fixture::open(&[AgentBehaviour::Serve, AgentBehaviour::Serve]).await;
+    let db = fixture.scratch.database();
+    // Nothing listens on this port.
     fileservers::set_url(db, FileserverId(1), "http://127.0.0.1:1").await.unwrap();
     for _ in 0..6 {
-        assert_eq!(all.get(REFS).await.1, "served by fs-1");
+        assert_eq!(fixture.get(REFS).await.1, "served by fs-1");
     }
-    let text = all.metrics.text().unwrap();
+    let text = fixture.metrics.text().unwrap();
     assert!(text.contains("trued_router_read_tries_total{outcome=\"unreachable\"} 3"), "{text}");
     assert!(text.contains("trued_router_fileservers_offline 1"), "{text}");
-    all.end().await;
+    fixture.close().await;
 }
 
-// Its place among the requests that run would be held for ever.
+// Otherwise the client would hold its concurrency permit forever.
 #[tokio::test]
-async fn a_client_that_takes_nothing_of_its_answer_is_gone_after_a_while() {
-    let all = Fixture::open(&[Does::Endless]).await;
-    let mut stuck = all.fetch(vec![1]).await;
+async fn disconnects_client_that_stops_reading() {
+    let fixture = Fixture::open(&[AgentBehaviour::Endless]).await;
+    let mut stuck = fixture.fetch(vec![1]).await;
     assert!(stuck.chunk().await.unwrap().is_some());
     let runs =
-        |count: u32| all.metrics.text().unwrap().contains(&format!("trued_router_reads_running {count}\n"));
+        |count: u32| fixture.metrics.text().unwrap().contains(&format!("trued_router_reads_running {count}\n"));
     assert!(runs(1));
     let ends = async {
         while !runs(0) {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(90), ends).await.expect("it is given up");
+    tokio::time::timeout(Duration::from_secs(90), ends).await.expect("the read must be abandoned");
     drop(stuck);
-    all.end().await;
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn what_nobody_has_is_said_in_gits_own_words() {
-    let all = Fixture::open(&[Does::LacksIt, Does::LacksIt]).await;
-    let (status, text) = told(all.fetch(vec![1]).await).await;
-    assert_eq!((status, text.as_str()), (StatusCode::OK, LACKS));
-    assert_eq!((all.asked(0).len(), all.asked(1).len()), (1, 1));
-    all.end().await;
+async fn forwards_git_error_when_all_replicas_reject() {
+    let fixture = Fixture::open(&[AgentBehaviour::MissingObject, AgentBehaviour::MissingObject]).await;
+    let (status, text) = status_and_body(fixture.fetch(vec![1]).await).await;
+    assert_eq!((status, text.as_str()), (StatusCode::OK, MISSING_OBJECT_ERROR));
+    assert_eq!((fixture.requests(0).len(), fixture.requests(1).len()), (1, 1));
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn after_the_first_byte_a_broken_stream_breaks_the_answer() {
-    let all = Fixture::open(&[Does::BreakLate, Does::Serve]).await;
-    let answer = all.fetch(vec![1]).await;
-    assert_eq!(answer.status(), StatusCode::OK);
-    let mut blocks = answer.bytes_stream();
+async fn failure_after_first_byte_aborts_response() {
+    let fixture = Fixture::open(&[AgentBehaviour::BreakLate, AgentBehaviour::Serve]).await;
+    let response = fixture.fetch(vec![1]).await;
+    assert_eq!(response.status(), StatusCode::OK);
+    let mut blocks = response.bytes_stream();
     let (mut size, mut broke) = (0, false);
     while let Some(block) = blocks.next().await {
         match block {
@@ -338,142 +340,143 @@ async fn after_the_first_byte_a_broken_stream_breaks_the_answer() {
         }
     }
     assert!(broke && size > 128 << 10, "{size}");
-    assert!(all.asked(1).is_empty(), "never a second time");
-    all.end().await;
+    assert!(fixture.requests(1).is_empty(), "no retry after the first byte");
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn when_no_copy_can_be_read_it_says_when_to_come_again() {
-    let all = Fixture::open(&[Does::Status(404), Does::Status(404)]).await;
-    let answer = reqwest::get(format!("{}{REFS}", all.url)).await.unwrap();
-    assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
-    assert_eq!(answer.headers()["retry-after"], "5");
-    all.end().await;
+async fn returns_retry_after_when_no_replica_is_available() {
+    let fixture = Fixture::open(&[AgentBehaviour::Status(404), AgentBehaviour::Status(404)]).await;
+    let response = reqwest::get(format!("{}{REFS}", fixture.url)).await.unwrap();
+    assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert_eq!(response.headers()["retry-after"], "5");
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn more_requests_than_may_run_are_told_to_come_again_at_once() {
-    let few = Settings { requests: 2, ..settings() };
-    let all = Fixture::start(&[Does::Hang], Authorizer::new(Some(Access::Read), None, None), few).await;
+async fn rejects_requests_over_concurrency_limit() {
+    let few = RouterSettings { max_concurrent_requests: 2, ..settings() };
+    let fixture = Fixture::start(&[AgentBehaviour::Hang], Authorizer::new(Some(Access::Read), None, None), few).await;
     let hanging: Vec<_> = (0..2)
         .map(|_| {
-            let address = format!("{}{REFS}", all.url);
+            let address = format!("{}{REFS}", fixture.url);
             Box::pin(reqwest::get(address))
         })
         .collect();
     let mut hanging = futures::future::join_all(hanging);
     let third = async {
-        while all.asked(0).len() < 2 {
+        while fixture.requests(0).len() < 2 {
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
-        reqwest::get(format!("{}{REFS}", all.url)).await.unwrap()
+        reqwest::get(format!("{}{REFS}", fixture.url)).await.unwrap()
     };
-    let answer = tokio::select! {
-        _ = &mut hanging => panic!("they hang"),
-        answer = third => answer,
+    let response = tokio::select! {
+        _ = &mut hanging => panic!("the first two requests must hang"),
+        response = third => response,
     };
-    assert_eq!(answer.status(), StatusCode::SERVICE_UNAVAILABLE);
-    assert!(answer.headers().contains_key("retry-after"));
-    all.end().await;
+    assert_eq!(response.status(), StatusCode::SERVICE_UNAVAILABLE);
+    assert!(response.headers().contains_key("retry-after"));
+    fixture.close().await;
 }
 
-// Git asks so before a request that its `http.postBuffer` cannot hold, and gives up where the answer is not 200.
+// Git sends this probe before a request larger than `http.postBuffer`, and aborts unless it
+// gets 200.
 #[tokio::test]
-async fn a_client_that_asks_whether_it_may_talk_is_told_so_without_a_copy() {
-    let all = Fixture::open(&[Does::Status(500)]).await;
-    let answer = all.fetch(b"0000".to_vec()).await;
-    assert_eq!(answer.headers()["content-type"], "application/x-git-upload-pack-result");
-    assert_eq!(told(answer).await, (StatusCode::OK, String::new()));
-    assert!(all.asked(0).is_empty());
-    all.end().await;
+async fn answers_probe_without_calling_agent() {
+    let fixture = Fixture::open(&[AgentBehaviour::Status(500)]).await;
+    let response = fixture.fetch(b"0000".to_vec()).await;
+    assert_eq!(response.headers()["content-type"], "application/x-git-upload-pack-result");
+    assert_eq!(status_and_body(response).await, (StatusCode::OK, String::new()));
+    assert!(fixture.requests(0).is_empty());
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn a_large_request_goes_to_one_copy_which_has_all_the_time_and_is_not_kept() {
-    let impatient = Settings { patience: Duration::ZERO, ..settings() };
-    let everybody = Authorizer::new(Some(Access::Read), None, None);
-    let all = Fixture::start(&[Does::Serve, Does::Serve], everybody, impatient).await;
-    let (status, _) = told(all.fetch(vec![1; 9 << 20]).await).await;
+async fn large_request_uses_one_replica_and_full_deadline() {
+    let impatient = RouterSettings { per_try_timeout: Duration::ZERO, ..settings() };
+    let anonymous = Authorizer::new(Some(Access::Read), None, None);
+    let fixture = Fixture::start(&[AgentBehaviour::Serve, AgentBehaviour::Serve], anonymous, impatient).await;
+    let (status, _) = status_and_body(fixture.fetch(vec![1; 9 << 20]).await).await;
     assert_eq!(status, StatusCode::OK);
-    assert_eq!(all.asked(0), [format!("POST version=2 blob:none {}", 9 << 20)]);
-    *all.agents[0].does.lock().unwrap() = Does::Status(500);
-    let (status, _) = told(all.fetch(vec![1; 9 << 20]).await).await;
-    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "the next copy cannot be asked the same");
-    assert!(all.asked(1).is_empty());
-    all.end().await;
+    assert_eq!(fixture.requests(0), [format!("POST version=2 blob:none {}", 9 << 20)]);
+    *fixture.agents[0].behaviour.lock().unwrap() = AgentBehaviour::Status(500);
+    let (status, _) = status_and_body(fixture.fetch(vec![1; 9 << 20]).await).await;
+    assert_eq!(status, StatusCode::SERVICE_UNAVAILABLE, "a streamed request cannot be retried");
+    assert!(fixture.requests(1).is_empty());
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn what_one_may_not_read_is_answered_like_what_is_not_there() {
+async fn forbidden_repository_looks_like_missing_one() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), format!("ci sha256:{} read other/*\n", digest("secret"))).unwrap();
     let tokens = TokenFile::open(file.path()).unwrap();
-    let all = Fixture::start(&[Does::Serve], Authorizer::new(None, Some(tokens), None), settings()).await;
+    let fixture = Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(None, Some(tokens), None), settings()).await;
     let client = reqwest::Client::new();
-    let ask = async |name: &str, service: &str, secret: Option<&str>| {
-        let request = client.get(format!("{}/{name}/info/refs?service={service}", all.url));
+    let discover = async |name: &str, service: &str, secret: Option<&str>| {
+        let request = client.get(format!("{}/{name}/info/refs?service={service}", fixture.url));
         let request = match secret {
             Some(secret) => request.basic_auth("anyone", Some(secret)),
             None => request,
         };
-        let answer = request.send().await.unwrap();
+        let response = request.send().await.unwrap();
         let mut headers: Vec<_> =
-            answer.headers().iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
-        headers.retain(|one| !one.starts_with("date"));
-        (answer.status(), headers, answer.text().await.unwrap())
+            response.headers().iter().map(|(name, value)| format!("{name}: {value:?}")).collect();
+        headers.retain(|header| !header.starts_with("date"));
+        (response.status(), headers, response.text().await.unwrap())
     };
     for service in ["git-upload-pack", "git-receive-pack"] {
         for secret in [None, Some("secret"), Some("nonsense")] {
-            let there = ask("team/it.git", service, secret).await;
-            assert_eq!(there, ask("team/not.git", service, secret).await, "{service} {secret:?}");
+            let existing = discover("team/it.git", service, secret).await;
+            assert_eq!(existing, discover("team/not.git", service, secret).await, "{service} {secret:?}");
             let expected =
                 if secret == Some("secret") { StatusCode::NOT_FOUND } else { StatusCode::UNAUTHORIZED };
-            assert_eq!(there.0, expected);
-            let challenged = there.1.iter().any(|one| one.starts_with("www-authenticate"));
+            assert_eq!(existing.0, expected);
+            let challenged = existing.1.iter().any(|header| header.starts_with("www-authenticate"));
             assert_eq!(challenged, expected == StatusCode::UNAUTHORIZED);
         }
     }
-    assert!(all.asked(0).is_empty(), "no agent hears of it");
-    all.end().await;
+    assert!(fixture.requests(0).is_empty(), "no agent may be called");
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn a_removed_or_renamed_repository_is_seen_at_once() {
-    let all = Fixture::open(&[Does::Serve]).await;
-    let db = all.scratch.database();
-    assert_eq!(all.get(REFS).await.0, StatusCode::OK);
+async fn rename_and_removal_take_effect_immediately() {
+    let fixture = Fixture::open(&[AgentBehaviour::Serve]).await;
+    let db = fixture.scratch.database();
+    assert_eq!(fixture.get(REFS).await.0, StatusCode::OK);
     repositories::rename(db, RepositoryId(1), "team/other").await.unwrap();
-    let redirected = reqwest::get(format!("{}{REFS}", all.url)).await.unwrap();
+    let redirected = reqwest::get(format!("{}{REFS}", fixture.url)).await.unwrap();
     assert_eq!(redirected.url().path(), "/team/other/info/refs");
-    assert_eq!(told(redirected).await.0, StatusCode::OK);
-    assert_eq!(all.get(&REFS.replace("it.git", "other")).await.0, StatusCode::OK);
+    assert_eq!(status_and_body(redirected).await.0, StatusCode::OK);
+    assert_eq!(fixture.get(&REFS.replace("it.git", "other")).await.0, StatusCode::OK);
     for path in ["/", "/x", "/team/IT.git/info/refs?service=git-upload-pack"] {
-        assert_eq!(all.get(path).await.0, StatusCode::NOT_FOUND, "{path}");
+        assert_eq!(fixture.get(path).await.0, StatusCode::NOT_FOUND, "{path}");
     }
-    assert_eq!(all.get("/team/other/info/refs").await.0, StatusCode::FORBIDDEN, "dumb HTTP");
+    assert_eq!(fixture.get("/team/other/info/refs").await.0, StatusCode::FORBIDDEN, "dumb HTTP");
     repositories::remove(db, RepositoryId(1)).await.unwrap();
-    assert_eq!(all.get(REFS).await.0, StatusCode::NOT_FOUND);
-    all.end().await;
+    assert_eq!(fixture.get(REFS).await.0, StatusCode::NOT_FOUND);
+    fixture.close().await;
 }
 
 #[tokio::test]
-async fn why_a_first_push_makes_no_repository_is_told_where_git_shows_it() {
-    let makes = Settings { creates: 3, ..settings() };
-    let all = Fixture::start(&[Does::Serve], Authorizer::new(Some(Access::Write), None, None), makes).await;
-    let shown = |name: &str| format!("/{name}/info/refs?service=git-receive-pack");
-    let (status, text) = all.get(&shown("12")).await;
-    assert!(status == StatusCode::BAD_REQUEST && text.contains("no repository can be called"), "{text}");
-    let (status, text) = all.get(&shown("team/it.git.git")).await;
-    assert!(status == StatusCode::BAD_REQUEST && text.contains("that is the address of"), "{text}");
-    assert_eq!(all.get(&shown("team/new.git")).await.0, StatusCode::OK);
+async fn auto_create_errors_are_visible_to_git() {
+    let auto_create = RouterSettings { auto_create_replicas: 3, ..settings() };
+    let fixture = Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(Some(Access::Write), None, None), auto_create).await;
+    let discovery_path = |name: &str| format!("/{name}/info/refs?service=git-receive-pack");
+    let (status, text) = fixture.get(&discovery_path("12")).await;
+    assert!(status == StatusCode::BAD_REQUEST && text.contains("invalid repository name"), "{text}");
+    let (status, text) = fixture.get(&discovery_path("team/it.git.git")).await;
+    assert!(status == StatusCode::BAD_REQUEST && text.contains("it would shadow the name"), "{text}");
+    assert_eq!(fixture.get(&discovery_path("team/new.git")).await.0, StatusCode::OK);
     let command = format!("{} {} refs/heads/main\0report-status", "0".repeat(40), "a".repeat(40));
-    let request = reqwest::Client::new().post(format!("{}/team/new.git/git-receive-pack", all.url));
+    let request = reqwest::Client::new().post(format!("{}/team/new.git/git-receive-pack", fixture.url));
     let request = request.header("content-type", "application/x-git-receive-pack-request");
     let body = format!("{:04x}{command}0000PACK", command.len() + 4);
-    let (status, text) = told(request.body(body).send().await.unwrap()).await;
+    let (status, text) = status_and_body(request.body(body).send().await.unwrap()).await;
     assert!(status == StatusCode::OK && text.contains("ng refs/heads/main "), "{status} {text}");
-    assert!(text.contains("of 3 copies can be made now, 2 must be: try again"), "{text}");
-    all.end().await;
+    assert!(text.contains("of 3 replicas can be created, 2 required: try again"), "{text}");
+    fixture.close().await;
 }
 
 #[tokio::test]
@@ -481,7 +484,7 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(file.path(), format!("ci sha256:{} write team/*\n", digest("token"))).unwrap();
     let authorizer = Authorizer::new(None, Some(TokenFile::open(file.path()).unwrap()), None);
-    let fixture = Fixture::start(&[Does::Serve], authorizer, Settings { creates: 1, ..settings() }).await;
+    let fixture = Fixture::start(&[AgentBehaviour::Serve], authorizer, RouterSettings { auto_create_replicas: 1, ..settings() }).await;
     repositories::rename(fixture.scratch.database(), RepositoryId(1), "secret/it").await.unwrap();
     let client = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none()).build().unwrap();
     let url = format!("{}/team/it.git", fixture.url);
@@ -489,22 +492,22 @@ async fn a_former_name_reveals_nothing_without_access_to_the_current_name() {
         for (token, expected) in [("token", StatusCode::NOT_FOUND), ("wrong", StatusCode::UNAUTHORIZED)] {
             let discovery = client.get(format!("{url}/info/refs?service={service}"));
             for request in [discovery, client.post(format!("{url}/{service}"))] {
-                let (status, body) = told(request.bearer_auth(token).send().await.unwrap()).await;
+                let (status, body) = status_and_body(request.bearer_auth(token).send().await.unwrap()).await;
                 assert!(status == expected && !body.contains("secret"), "{service}: {status} {body}");
             }
         }
     }
-    fixture.end().await;
+    fixture.close().await;
 }
 
 #[tokio::test]
 async fn lfs_endpoints_report_that_lfs_is_unsupported() {
-    let all = Fixture::open(&[Does::Status(500)]).await;
+    let fixture = Fixture::open(&[AgentBehaviour::Status(500)]).await;
     for endpoint in ["objects/batch", "locks", "locks/verify", "locks/7/unlock"] {
-        let (status, body) = all.get(&format!("/a.git/info/lfs/{endpoint}")).await;
+        let (status, body) = fixture.get(&format!("/a.git/info/lfs/{endpoint}")).await;
         assert_eq!(status, StatusCode::NOT_IMPLEMENTED);
         assert!(body.starts_with(r#"{"message":"Git LFS is not supported"#), "{body}");
     }
-    assert_eq!(all.get("/a/info/lfs/b.git/info/refs?service=git-upload-pack").await.0, StatusCode::NOT_FOUND);
-    all.end().await;
+    assert_eq!(fixture.get("/a/info/lfs/b.git/info/refs?service=git-upload-pack").await.0, StatusCode::NOT_FOUND);
+    fixture.close().await;
 }

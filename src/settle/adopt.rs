@@ -1,115 +1,117 @@
-//! A person's decision where no rule has one: what one copy has is definitive from now on.
+//! Adoption: an operator declares one replica's refs authoritative when automatic recovery cannot
+//! decide.
 //!
-//! Everything that runs is fenced first, and the version goes above all that any copy has journalled, so that nothing
-//! looks as if the database had gone back. Nothing is deleted: what the others have they keep until they are brought
-//! to it, and then as lists of references.
+//! All running pushes are fenced first. The new version exceeds every replica's journal, so the
+//! database does not appear to be behind. Nothing is deleted: other replicas keep their refs until
+//! they are resynced, and saved ref listings after that.
 
-use super::{ROUNDS, Settler, end_of, is_ahead, is_bad};
-use crate::database::pushes::{Adoption, Place};
+use super::{MAX_ROUNDS, PushRecovery, endpoint_of, is_stale_epoch, is_corrupt_or_missing};
+use crate::database::pushes::{Adoption, PushReplica};
 use crate::database::{self, pushes, repositories};
 use crate::fleet::CallError;
 use crate::model::checksum::Checksum;
 use crate::model::fleet::ReplicaState;
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::push::{FenceAnswer, FenceRequest};
+use crate::model::wire::push::{FenceResponse, FenceRequest};
 use futures::future::join_all;
 
-/// What became of a wish to adopt.
+/// The outcome of an adoption request.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Adopted {
-    /// It is definitive, at this version.
+pub enum AdoptionOutcome {
+    /// The replica's refs are now authoritative.
     Done {
-        /// What it has.
+        /// The adopted checksum.
         checksum: Checksum,
-        /// The repository's version from now on.
+        /// The repository's new version.
         version: i64,
-        /// Copies that have the same.
-        equal: usize,
+        /// Number of replicas that match the checksum.
+        in_sync: usize,
     },
-    /// It was not done, and why.
-    Refused(String),
+    /// The adoption was rejected, with the reason.
+    Rejected(String),
 }
 
-/// Makes what the copy on a fileserver has the definitive references of its repository. An open push is over.
+/// Makes the refs of the replica on `from` authoritative, and closes any open push.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn adopt(settler: &Settler<'_>, id: RepositoryId, from: FileserverId) -> database::Result<Adopted> {
-    let refused = |why: &str| Ok(Adopted::Refused(why.to_owned()));
-    let Some(Fenced { epoch, places, told }) = fence(settler, id).await? else {
-        return refused("there is no such repository");
+/// Fails on database errors.
+pub async fn adopt(recovery: &PushRecovery<'_>, id: RepositoryId, from: FileserverId) -> database::Result<AdoptionOutcome> {
+    let rejected = |reason: &str| Ok(AdoptionOutcome::Rejected(reason.to_owned()));
+    let Some(FencedReplicas { epoch, replicas, responses }) = fence(recovery, id).await? else {
+        return rejected("repository not found");
     };
-    // Behind the fence no push ends any more that was open. A wish may have waited for days for its fileserver.
-    if pushes::overtaken(settler.database, id).await? {
-        return refused(
-            "a push was accepted after the wish, and would be lost: wish it again if it is meant",
+    // Check after the fence, when no open push can commit any more. The request may have waited
+    // days for its fileserver.
+    if pushes::cancel_superseded_adoption(recovery.database, id).await? {
+        return rejected(
+            "a push committed after the adoption was requested and would be lost: request it again if that is intended",
         );
     }
-    let Some(row) = repositories::by_id(settler.database, id).await? else {
-        return refused("there is no such repository");
+    let Some(row) = repositories::by_id(recovery.database, id).await? else {
+        return rejected("repository not found");
     };
-    if !places.iter().any(|place| place.id == from && reads(place)) {
-        return refused("there is no copy to adopt on that fileserver");
+    if !replicas.iter().any(|replica| replica.id == from && is_readable(replica)) {
+        return rejected("that fileserver has no replica to adopt");
     }
-    let seen: Vec<_> =
-        told.iter().filter_map(|(at, told)| told.as_ref().ok().map(|told| (*at, told))).collect();
-    let Some((_, chosen)) = seen.iter().find(|(at, _)| *at == from) else {
-        let name = end_of(&places, from).map_or("it", |end| end.name.as_str());
-        let bad = told.iter().any(|(at, told)| *at == from && told.as_ref().is_err_and(is_bad));
-        let why = if bad { "has no copy whose references can be read" } else { "cannot be reached" };
-        return Ok(Adopted::Refused(format!("{name} {why}")));
+    let succeeded: Vec<_> =
+        responses.iter().filter_map(|(fileserver, responses)| responses.as_ref().ok().map(|responses| (*fileserver, responses))).collect();
+    let Some((_, chosen)) = succeeded.iter().find(|(fileserver, _)| *fileserver == from) else {
+        let name = endpoint_of(&replicas, from).map_or("it", |end| end.name.as_str());
+        let unusable = responses.iter().any(|(fileserver, responses)| *fileserver == from && responses.as_ref().is_err_and(is_corrupt_or_missing));
+        let reason = if unusable { "has no replica with readable refs" } else { "is unreachable" };
+        return Ok(AdoptionOutcome::Rejected(format!("{name} {reason}")));
     };
-    let highest = seen.iter().map(|(_, told)| told.journal_version).max().unwrap_or(0);
+    let highest = succeeded.iter().map(|(_, responses)| responses.journal_version).max().unwrap_or(0);
     let (checksum, version) = (chosen.checksum, row.version.max(highest) + 1);
-    let equal: Vec<FileserverId> =
-        seen.iter().filter(|(_, told)| told.checksum == checksum).map(|(at, _)| *at).collect();
+    let in_sync: Vec<FileserverId> =
+        succeeded.iter().filter(|(_, responses)| responses.checksum == checksum).map(|(fileserver, _)| *fileserver).collect();
     let decision = Adoption {
         repository: id,
         epoch,
         version: row.version,
-        next: version,
+        next_version_number: version,
         from,
         checksum,
-        equal: &equal,
-        by: settler.by,
+        matching: &in_sync,
+        by: recovery.owner,
     };
-    if pushes::adopt(settler.database, &decision).await? {
-        return Ok(Adopted::Done { checksum, version, equal: equal.len() });
+    if pushes::adopt(recovery.database, &decision).await? {
+        return Ok(AdoptionOutcome::Done { checksum, version, in_sync: in_sync.len() });
     }
-    refused("something was written meanwhile: look again")
+    rejected("the repository changed concurrently: check it and try again")
 }
 
-/// What stands behind a fence.
-struct Fenced {
+/// The result of fencing all replicas.
+struct FencedReplicas {
     epoch: i64,
-    /// Read after the epoch was written: nothing is placed under an older one from then on.
-    places: Vec<Place>,
-    /// What each copy that reads says.
-    told: Vec<(FileserverId, Result<FenceAnswer, CallError>)>,
+    /// Read after the new epoch was written, so no replica can be placed under an older one.
+    replicas: Vec<PushReplica>,
+    /// The fence response of each readable replica.
+    responses: Vec<(FileserverId, Result<FenceResponse, CallError>)>,
 }
 
-/// Fences every copy that reads under a new epoch, again where agents have seen a higher one; none: there is no such
-/// repository.
-async fn fence(settler: &Settler<'_>, id: RepositoryId) -> database::Result<Option<Fenced>> {
+/// Fences every readable replica with a new epoch, retrying if agents have seen a higher one.
+/// Returns `None` if the repository does not exist.
+async fn fence(recovery: &PushRecovery<'_>, id: RepositoryId) -> database::Result<Option<FencedReplicas>> {
     let mut round = 1;
     loop {
-        let Some(epoch) = pushes::fence_all(settler.database, id).await? else { return Ok(None) };
-        let places = pushes::places(settler.database, id).await?;
-        let asks = places.iter().filter(|place| reads(place)).map(|place| async move {
-            let ask = FenceRequest { epoch: epoch - 1 };
-            let told = settler.agents.fence(&place.end, id, epoch, &ask, settler.bounds.fence).await;
-            (place.id, told)
+        let Some(epoch) = pushes::fence_all(recovery.database, id).await? else { return Ok(None) };
+        let replicas = pushes::replicas(recovery.database, id).await?;
+        let requests = replicas.iter().filter(|replica| is_readable(replica)).map(|replica| async move {
+            let request = FenceRequest { epoch: epoch - 1 };
+            let responses = recovery.agents.fence(&replica.endpoint, id, epoch, &request, recovery.timeouts.fence).await;
+            (replica.id, responses)
         });
-        let told = join_all(asks).await;
-        let ahead = told.iter().filter(|(_, told)| told.as_ref().is_err_and(is_ahead));
-        let ahead = ahead.filter_map(|(at, _)| end_of(&places, *at)).collect();
-        if round == ROUNDS || !settler.catch_up(id, ahead).await? {
-            return Ok(Some(Fenced { epoch, places, told }));
+        let responses = join_all(requests).await;
+        let ahead = responses.iter().filter(|(_, responses)| responses.as_ref().is_err_and(is_stale_epoch));
+        let ahead = ahead.filter_map(|(fileserver, _)| endpoint_of(&replicas, *fileserver)).collect();
+        if round == MAX_ROUNDS || !recovery.sync_push_epoch(id, ahead).await? {
+            return Ok(Some(FencedReplicas { epoch, replicas, responses }));
         }
         round += 1;
     }
 }
 
-fn reads(place: &Place) -> bool {
-    matches!(place.state, ReplicaState::Live | ReplicaState::Leaving)
+fn is_readable(replica: &PushReplica) -> bool {
+    matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
 }

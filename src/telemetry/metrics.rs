@@ -1,4 +1,5 @@
-//! The registry behind `/metrics`. Labels are bounded: goals, repairs, outcomes, healths; never a repository.
+//! The registry behind `/metrics`. Labels have bounded cardinality (goals, repairs, outcomes,
+//! health states) and never name a repository.
 
 pub mod classic;
 pub mod loops;
@@ -18,65 +19,65 @@ use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Goal {
+struct GoalLabels {
     goal: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct GoalOutcome {
+struct GoalOutcomeLabels {
     goal: String,
     outcome: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct GoalInState {
+struct GoalStateLabels {
     goal: String,
     state: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct GoalOfSeverity {
+struct GoalSeverityLabels {
     goal: String,
     severity: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct RepairOutcome {
+struct RepairOutcomeLabels {
     repair: String,
     outcome: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByHealth {
+struct HealthLabels {
     health: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByState {
+struct StateLabels {
     state: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByCode {
+struct CodeLabels {
     code: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByOutcome {
+struct OutcomeLabels {
     outcome: String,
 }
 
-/// Nothing to tell apart: a family whose gauge is not there until it is set.
+/// Empty label set, for a gauge that is absent until it is first set.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct Alone {}
+struct NoLabels {}
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByFileserver {
+struct FileserverLabels {
     fileserver: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct OfFileserver {
+struct FileserverRackLabels {
     fileserver: String,
     rack: String,
 }
@@ -85,166 +86,166 @@ struct OfFileserver {
 #[derive(Debug)]
 pub struct Metrics {
     registry: Registry,
-    of_goals: Goals,
-    of_work: Work,
-    of_engines: Engines,
+    goal_metrics: GoalMetrics,
+    repair_metrics: RepairMetrics,
+    dependency_metrics: DependencyMetrics,
 }
 
-/// What is said of goals.
+/// Metrics about goals.
 #[derive(Debug)]
-struct Goals {
-    goal_findings: Family<Goal, Gauge>,
-    goal_state: Family<GoalInState, Gauge>,
-    goal_severity: Family<GoalOfSeverity, Gauge>,
-    goal_muted: Family<Goal, Gauge>,
-    goal_file_error: Family<Goal, Gauge>,
+struct GoalMetrics {
+    goal_findings: Family<GoalLabels, Gauge>,
+    goal_state: Family<GoalStateLabels, Gauge>,
+    goal_severity: Family<GoalSeverityLabels, Gauge>,
+    goal_muted: Family<GoalLabels, Gauge>,
+    goal_file_error: Family<GoalLabels, Gauge>,
     goal_file_errors: Gauge,
     paused: Gauge,
-    goal_evaluations: Family<GoalOutcome, Counter>,
-    forecast: Family<Goal, Gauge>,
-    audit_drift: Counter,
+    goal_evaluations: Family<GoalOutcomeLabels, Counter>,
+    forecast: Family<GoalLabels, Gauge>,
+    scan_drift: Counter,
 }
 
-impl Goals {
-    fn new(to: &mut Registry) -> Self {
+impl GoalMetrics {
+    fn new(registry: &mut Registry) -> Self {
         Self {
-            goal_findings: keep(
+            goal_findings: register(
                 "goal_findings",
-                "Open findings after the last evaluation that finished",
-                to,
+                "Open findings after the last completed evaluation",
+                registry,
                 <_>::default(),
             ),
-            goal_state: keep("goal_state", "1 for the state a goal is in", to, <_>::default()),
-            goal_severity: keep("goal_severity", "1 for how much a goal matters", to, <_>::default()),
-            goal_muted: keep("goal_muted", "1 while nobody is to be warned of a goal", to, <_>::default()),
-            goal_file_error: keep(
+            goal_state: register("goal_state", "1 for the goal's current state", registry, <_>::default()),
+            goal_severity: register("goal_severity", "1 for the goal's severity", registry, <_>::default()),
+            goal_muted: register("goal_muted", "1 while the goal's warning is muted", registry, <_>::default()),
+            goal_file_error: register(
                 "goal_file_error",
-                "1 where the file on disk is not what runs",
-                to,
+                "1 if the goal's file is invalid and not in use",
+                registry,
                 <_>::default(),
             ),
-            goal_file_errors: keep(
+            goal_file_errors: register(
                 "goal_file_errors",
-                "Goals whose file on disk is not what runs",
-                to,
+                "Goals whose file is invalid and not in use",
+                registry,
                 <_>::default(),
             ),
-            paused: keep("goals_paused", "Goals that a person paused", to, <_>::default()),
-            goal_evaluations: keep(
+            paused: register("goals_paused", "Goals paused by an operator", registry, <_>::default()),
+            goal_evaluations: register(
                 "goal_evaluations",
-                "Evaluations that ended, by what they said",
-                to,
+                "Completed evaluations by outcome",
+                registry,
                 <_>::default(),
             ),
-            forecast: keep(
+            forecast: register(
                 "goal_forecast_seconds",
-                "Time until the last finding of a goal will be gone, as it goes now",
-                to,
+                "Estimated time until the goal's last finding closes at the current rate",
+                registry,
                 <_>::default(),
             ),
-            audit_drift: keep(
+            scan_drift: register(
                 "audit_drift",
-                "Exceptions outside of the suspects, and counts that were wrong, that the audit found",
-                to,
+                "Violations outside the candidate set and incorrect counts found by the background scan",
+                registry,
                 <_>::default(),
             ),
         }
     }
 }
 
-/// What is said of repairs and of what they are for.
+/// Metrics about repairs, the backlog, fileservers and health checks.
 #[derive(Debug)]
-struct Work {
-    attempts: Family<RepairOutcome, Counter>,
-    backlog: Family<ByState, Gauge>,
+struct RepairMetrics {
+    attempts: Family<RepairOutcomeLabels, Counter>,
+    backlog: Family<StateLabels, Gauge>,
     backlog_age: Gauge,
-    fileservers: Family<ByHealth, Gauge>,
-    disk_used: Family<OfFileserver, Gauge>,
-    disk_capacity: Family<OfFileserver, Gauge>,
-    locks_removed: Family<ByFileserver, Gauge>,
-    health: Family<ByCode, Gauge>,
+    fileservers: Family<HealthLabels, Gauge>,
+    disk_used: Family<FileserverRackLabels, Gauge>,
+    disk_capacity: Family<FileserverRackLabels, Gauge>,
+    locks_removed: Family<FileserverLabels, Gauge>,
+    health: Family<CodeLabels, Gauge>,
 }
 
-impl Work {
-    fn new(to: &mut Registry) -> Self {
+impl RepairMetrics {
+    fn new(registry: &mut Registry) -> Self {
         Self {
-            attempts: keep("attempts", "Attempts that ended, by repair and outcome", to, <_>::default()),
-            backlog: keep(
+            attempts: register("attempts", "Completed attempts by repair and outcome", registry, <_>::default()),
+            backlog: register(
                 "backlog_findings",
-                "Findings that need a repair, by what it is doing",
-                to,
+                "Findings that need a repair, by state",
+                registry,
                 <_>::default(),
             ),
-            backlog_age: keep(
+            backlog_age: register(
                 "backlog_oldest_seconds",
                 "Age of the oldest finding that needs a repair",
-                to,
+                registry,
                 <_>::default(),
             ),
-            fileservers: keep("fileservers", "Fileservers, by what was last seen", to, <_>::default()),
-            disk_used: keep(
+            fileservers: register("fileservers", "Fileservers by last observed health", registry, <_>::default()),
+            disk_used: register(
                 "fileserver_disk_used_bytes",
-                "What is used of a fileserver's disk",
-                to,
+                "Disk space used on the fileserver",
+                registry,
                 <_>::default(),
             ),
-            disk_capacity: keep(
+            disk_capacity: register(
                 "fileserver_disk_capacity_bytes",
-                "What a fileserver may use of its disk",
-                to,
+                "Usable disk capacity of the fileserver",
+                registry,
                 <_>::default(),
             ),
-            locks_removed: keep(
+            locks_removed: register(
                 "fileserver_locks_removed",
-                "Locks of dead gits that the agent removed since it started",
-                to,
+                "Stale git lock files removed by the agent since it started",
+                registry,
                 <_>::default(),
             ),
-            health: keep("health_code", "1 while a health code is raised", to, <_>::default()),
+            health: register("health_code", "1 while the health code is raised", registry, <_>::default()),
         }
     }
 }
 
-/// What is said of what this process stands on.
+/// Metrics about the database and Redis.
 #[derive(Debug)]
-struct Engines {
-    reminders: Family<ByOutcome, Counter>,
-    redis_up: Family<Alone, Gauge>,
+struct DependencyMetrics {
+    notifications: Family<OutcomeLabels, Counter>,
+    redis_up: Family<NoLabels, Gauge>,
     sql_up: Gauge,
-    sql_round_trip: Family<Alone, Gauge<f64, AtomicU64>>,
-    pace: Gauge<f64, AtomicU64>,
+    sql_round_trip: Family<NoLabels, Gauge<f64, AtomicU64>>,
+    rate_ratio: Gauge<f64, AtomicU64>,
 }
 
-impl Engines {
-    fn new(to: &mut Registry) -> Self {
+impl DependencyMetrics {
+    fn new(registry: &mut Registry) -> Self {
         Self {
-            reminders: keep(
+            notifications: register(
                 "queue_reminders",
-                "Reminders for other processes, by whether Redis took them",
-                to,
+                "Notifications for other processes, by whether Redis accepted them",
+                registry,
                 <_>::default(),
             ),
-            redis_up: keep("redis_up", "1 while Redis takes what this process sends", to, <_>::default()),
-            sql_up: keep("sql_up", "1 while the database answers and takes writes", to, <_>::default()),
-            sql_round_trip: keep(
+            redis_up: register("redis_up", "1 while Redis accepts writes from this process", registry, <_>::default()),
+            sql_up: register("sql_up", "1 while the database is reachable and writable", registry, <_>::default()),
+            sql_round_trip: register(
                 "sql_round_trip_seconds",
-                "How long a question to the database and its answer took last",
-                to,
+                "Latest database round-trip time",
+                registry,
                 <_>::default(),
             ),
-            pace: keep(
+            rate_ratio: register(
                 "pressure_pace_ratio",
-                "The share of their pace at which dispatch and evaluation go: below 1 the brake sql holds",
-                to,
+                "Dispatch and evaluation rate relative to normal; below 1 under database backpressure",
+                registry,
                 <_>::default(),
             ),
         }
     }
 }
 
-/// A metric that is in the registry.
-fn keep<M: Metric + Clone>(name: &str, help: &str, to: &mut Registry, metric: M) -> M {
-    to.register(name, help, metric.clone());
+/// Registers a metric and returns it.
+fn register<M: Metric + Clone>(name: &str, help: &str, registry: &mut Registry, metric: M) -> M {
+    registry.register(name, help, metric.clone());
     metric
 }
 
@@ -252,145 +253,145 @@ impl Default for Metrics {
     fn default() -> Self {
         let mut registry = Registry::with_prefix("trued");
         Self {
-            of_goals: Goals::new(&mut registry),
-            of_work: Work::new(&mut registry),
-            of_engines: Engines::new(&mut registry),
+            goal_metrics: GoalMetrics::new(&mut registry),
+            repair_metrics: RepairMetrics::new(&mut registry),
+            dependency_metrics: DependencyMetrics::new(&mut registry),
             registry,
         }
     }
 }
 
 impl Metrics {
-    /// Says how one goal stands.
+    /// Sets a goal's state, finding count and file error flag.
     pub fn goal(&self, goal: &str, state: GoalState, findings: i64, file_error: bool) {
-        self.of_goals.goal_findings.get_or_create(&Goal { goal: goal.into() }).set(findings);
-        self.of_goals.goal_file_error.get_or_create(&Goal { goal: goal.into() }).set(i64::from(file_error));
-        for one in GoalState::ALL {
-            let labels = GoalInState { goal: goal.into(), state: one.to_string() };
-            self.of_goals.goal_state.get_or_create(&labels).set(i64::from(*one == state));
+        self.goal_metrics.goal_findings.get_or_create(&GoalLabels { goal: goal.into() }).set(findings);
+        self.goal_metrics.goal_file_error.get_or_create(&GoalLabels { goal: goal.into() }).set(i64::from(file_error));
+        for variant in GoalState::ALL {
+            let labels = GoalStateLabels { goal: goal.into(), state: variant.to_string() };
+            self.goal_metrics.goal_state.get_or_create(&labels).set(i64::from(*variant == state));
         }
     }
 
-    /// Says how much one goal matters.
+    /// Sets a goal's severity.
     pub fn severity(&self, goal: &str, severity: Severity) {
-        for one in Severity::ALL {
-            let labels = GoalOfSeverity { goal: goal.into(), severity: one.to_string() };
-            self.of_goals.goal_severity.get_or_create(&labels).set(i64::from(*one == severity));
+        for variant in Severity::ALL {
+            let labels = GoalSeverityLabels { goal: goal.into(), severity: variant.to_string() };
+            self.goal_metrics.goal_severity.get_or_create(&labels).set(i64::from(*variant == severity));
         }
     }
 
-    /// Says whether a person muted the warning that a goal is unmet.
+    /// Sets whether an operator has muted the goal's warning.
     pub fn goal_muted(&self, goal: &str, muted: bool) {
-        self.of_goals.goal_muted.get_or_create(&Goal { goal: goal.into() }).set(i64::from(muted));
+        self.goal_metrics.goal_muted.get_or_create(&GoalLabels { goal: goal.into() }).set(i64::from(muted));
     }
 
-    /// Says nothing more of how this goal stands.
-    pub fn goal_is_gone(&self, goal: &str) {
-        let label = Goal { goal: goal.into() };
-        self.of_goals.goal_findings.remove(&label);
-        self.of_goals.goal_file_error.remove(&label);
-        self.of_goals.goal_muted.remove(&label);
+    /// Removes a goal's status gauges.
+    pub fn remove_goal(&self, goal: &str) {
+        let label = GoalLabels { goal: goal.into() };
+        self.goal_metrics.goal_findings.remove(&label);
+        self.goal_metrics.goal_file_error.remove(&label);
+        self.goal_metrics.goal_muted.remove(&label);
         for state in GoalState::ALL {
-            let labels = GoalInState { goal: goal.into(), state: state.to_string() };
-            self.of_goals.goal_state.remove(&labels);
+            let labels = GoalStateLabels { goal: goal.into(), state: state.to_string() };
+            self.goal_metrics.goal_state.remove(&labels);
         }
         for severity in Severity::ALL {
-            let labels = GoalOfSeverity { goal: goal.into(), severity: severity.to_string() };
-            self.of_goals.goal_severity.remove(&labels);
+            let labels = GoalSeverityLabels { goal: goal.into(), severity: severity.to_string() };
+            self.goal_metrics.goal_severity.remove(&labels);
         }
     }
 
-    /// Says how many goals have a bad file, and how many are paused.
+    /// Sets the numbers of goals with an invalid file and of paused goals.
     pub fn goals(&self, file_errors: usize, paused: usize) {
-        self.of_goals.goal_file_errors.set(i64::try_from(file_errors).unwrap_or(i64::MAX));
-        self.of_goals.paused.set(i64::try_from(paused).unwrap_or(i64::MAX));
+        self.goal_metrics.goal_file_errors.set(i64::try_from(file_errors).unwrap_or(i64::MAX));
+        self.goal_metrics.paused.set(i64::try_from(paused).unwrap_or(i64::MAX));
     }
 
-    /// Counts evaluations that ended.
+    /// Counts completed evaluations.
     pub fn evaluations(&self, goal: &str, outcome: GoalState, count: u64) {
-        let labels = GoalOutcome { goal: goal.into(), outcome: outcome.to_string() };
-        self.of_goals.goal_evaluations.get_or_create(&labels).inc_by(count);
+        let labels = GoalOutcomeLabels { goal: goal.into(), outcome: outcome.to_string() };
+        self.goal_metrics.goal_evaluations.get_or_create(&labels).inc_by(count);
     }
 
-    /// Counts attempts that ended.
+    /// Counts completed attempts.
     pub fn attempts(&self, repair: &str, outcome: &str, count: u64) {
-        let labels = RepairOutcome { repair: repair.into(), outcome: outcome.into() };
-        self.of_work.attempts.get_or_create(&labels).inc_by(count);
+        let labels = RepairOutcomeLabels { repair: repair.into(), outcome: outcome.into() };
+        self.repair_metrics.attempts.get_or_create(&labels).inc_by(count);
     }
 
-    /// Says how many fileservers are of one health.
+    /// Sets the number of fileservers in one health state.
     pub fn fileservers(&self, health: Health, count: i64) {
-        self.of_work.fileservers.get_or_create(&ByHealth { health: health.to_string() }).set(count);
+        self.repair_metrics.fileservers.get_or_create(&HealthLabels { health: health.to_string() }).set(count);
     }
 
-    /// Says what is used of a fileserver's disk, and what may be.
+    /// Sets a fileserver's disk usage and capacity in bytes.
     pub fn disk(&self, fileserver: &str, rack: &str, used: i64, capacity: i64) {
-        let label = OfFileserver { fileserver: fileserver.into(), rack: rack.into() };
-        self.of_work.disk_used.get_or_create(&label).set(used);
-        self.of_work.disk_capacity.get_or_create(&label).set(capacity);
+        let label = FileserverRackLabels { fileserver: fileserver.into(), rack: rack.into() };
+        self.repair_metrics.disk_used.get_or_create(&label).set(used);
+        self.repair_metrics.disk_capacity.get_or_create(&label).set(capacity);
     }
 
-    /// Says when goals will be met; those that are not named are met, or nobody knows.
+    /// Replaces the estimated times until goals are met. Omitted goals are met or have no estimate.
     pub fn forecasts<'a>(&self, seconds: impl Iterator<Item = (&'a str, i64)>) {
-        self.of_goals.forecast.clear();
+        self.goal_metrics.forecast.clear();
         for (goal, seconds) in seconds {
-            self.of_goals.forecast.get_or_create(&Goal { goal: goal.into() }).set(seconds);
+            self.goal_metrics.forecast.get_or_create(&GoalLabels { goal: goal.into() }).set(seconds);
         }
     }
 
-    /// Says how many findings of the backlog are in one state.
+    /// Sets the number of backlog findings in one state.
     pub fn backlog(&self, state: FindingState, count: i64) {
-        self.of_work.backlog.get_or_create(&ByState { state: state.to_string() }).set(count);
+        self.repair_metrics.backlog.get_or_create(&StateLabels { state: state.to_string() }).set(count);
     }
 
-    /// Says how old the oldest finding of the backlog is.
+    /// Sets the age of the oldest finding in the backlog.
     pub fn backlog_age(&self, seconds: i64) {
-        self.of_work.backlog_age.set(seconds);
+        self.repair_metrics.backlog_age.set(seconds);
     }
 
-    /// Says whether a health code is raised.
+    /// Sets whether a health code is raised.
     pub fn health(&self, code: &str, raised: bool) {
-        self.of_work.health.get_or_create(&ByCode { code: code.into() }).set(i64::from(raised));
+        self.repair_metrics.health.get_or_create(&CodeLabels { code: code.into() }).set(i64::from(raised));
     }
 
-    /// Counts what the audit of the suspects found.
+    /// Counts discrepancies found by the background scan.
     pub fn drift(&self, count: u64) {
-        self.of_goals.audit_drift.inc_by(count);
+        self.goal_metrics.scan_drift.inc_by(count);
     }
 
-    /// Counts reminders for other processes.
-    pub fn reminders(&self, outcome: &str, count: u64) {
-        self.of_engines.reminders.get_or_create(&ByOutcome { outcome: outcome.into() }).inc_by(count);
+    /// Counts notifications for other processes.
+    pub fn notifications(&self, outcome: &str, count: u64) {
+        self.dependency_metrics.notifications.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc_by(count);
     }
 
-    /// Says whether the database can be worked with, and how long an answer takes, if that was measured.
+    /// Sets whether the database is usable, and its round-trip time if measured.
     pub fn database(&self, up: bool, round_trip: Option<Duration>) {
-        self.of_engines.sql_up.set(i64::from(up));
+        self.dependency_metrics.sql_up.set(i64::from(up));
         if let Some(round_trip) = round_trip {
-            self.of_engines.sql_round_trip.get_or_create(&Alone::default()).set(round_trip.as_secs_f64());
+            self.dependency_metrics.sql_round_trip.get_or_create(&NoLabels::default()).set(round_trip.as_secs_f64());
         }
     }
 
-    /// Says at what share of its pace the controller goes, in hundredths.
-    pub fn pace(&self, hundredths: u32) {
-        self.of_engines.pace.set(f64::from(hundredths) / 100.0);
+    /// Sets the controller's rate as a percentage of its normal rate.
+    pub fn rate_ratio(&self, percent: u32) {
+        self.dependency_metrics.rate_ratio.set(f64::from(percent) / 100.0);
     }
 
-    /// Says whether Redis takes what is sent.
+    /// Sets whether Redis accepts writes.
     pub fn redis(&self, up: bool) {
-        self.of_engines.redis_up.get_or_create(&Alone::default()).set(i64::from(up));
+        self.dependency_metrics.redis_up.get_or_create(&NoLabels::default()).set(i64::from(up));
     }
 
-    /// Sets how many locks of dead gits a fileserver's agent removed.
+    /// Sets the number of stale git lock files that a fileserver's agent has removed.
     pub fn locks_removed(&self, fileserver: &str, count: i64) {
-        let label = ByFileserver { fileserver: fileserver.to_owned() };
-        self.of_work.locks_removed.get_or_create(&label).set(count);
+        let label = FileserverLabels { fileserver: fileserver.to_owned() };
+        self.repair_metrics.locks_removed.get_or_create(&label).set(count);
     }
 
-    /// Everything, as OpenMetrics text.
+    /// Encodes all metrics as `OpenMetrics` text.
     ///
     /// # Errors
-    /// Never in practice: writing to a string does not fail.
+    /// Never fails in practice, because it writes to a string.
     pub fn text(&self) -> Result<String, std::fmt::Error> {
         let mut text = String::new();
         encode(&mut text, &self.registry)?;

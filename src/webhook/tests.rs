@@ -1,16 +1,16 @@
-//! Events against a receiver that fails now and then.
+//! Tests of event detection and of delivery to an unreliable receiver.
 
-use super::line::Line;
-use super::look::Seen;
-use super::{SIGNATURE, signature};
-use crate::config::WebhookSetting;
-use crate::database::findings::{Merge, MergeInto};
-use crate::database::scratch::{Crowd, Scratch};
+use super::delivery::WebhookQueue;
+use super::cursor::EventCursor;
+use super::{SIGNATURE_HEADER, signature};
+use crate::config::WebhookConfig;
+use crate::database::findings::{FindingMerge, MergeParams};
+use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
 use crate::database::{Database, on_writer};
-use crate::model::chance::Chance;
-use crate::model::finding::{Exception, Hints, Subject};
+use crate::model::rng::Rng;
+use crate::model::finding::{Violation, PlanHints, Subject};
 use crate::model::goal::SubjectKind;
-use crate::model::happening::{Happening, HappeningKind};
+use crate::model::event::{FleetEvent, FleetEventKind};
 use crate::model::id::RepositoryId;
 use axum::extract::State;
 use axum::http::{HeaderMap, StatusCode};
@@ -18,77 +18,77 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// What came: signature and body; and how many are refused first.
+/// Received signatures and bodies, and the number of requests still to reject.
 #[derive(Default)]
-struct Heard {
-    taken: Mutex<Vec<(String, String)>>,
-    refused: Mutex<u32>,
+struct FakeReceiver {
+    received: Mutex<Vec<(String, String)>>,
+    rejections: Mutex<u32>,
 }
 
-async fn hear(State(heard): State<Arc<Heard>>, headers: HeaderMap, body: String) -> StatusCode {
-    let mut refuse = heard.refused.lock().unwrap();
-    if *refuse > 0 {
-        *refuse -= 1;
+async fn receive(State(receiver): State<Arc<FakeReceiver>>, headers: HeaderMap, body: String) -> StatusCode {
+    let mut remaining = receiver.rejections.lock().unwrap();
+    if *remaining > 0 {
+        *remaining -= 1;
         return StatusCode::BAD_GATEWAY;
     }
-    let signed = headers[SIGNATURE].to_str().unwrap().to_owned();
-    heard.taken.lock().unwrap().push((signed, body));
+    let signed = headers[SIGNATURE_HEADER].to_str().unwrap().to_owned();
+    receiver.received.lock().unwrap().push((signed, body));
     StatusCode::NO_CONTENT
 }
 
-/// A receiver, and a line to it that is told of brakes alone.
-async fn both(directory: &std::path::Path, refused: u32) -> (Arc<Heard>, Arc<Line>, CancellationToken) {
-    let heard = Arc::new(Heard { refused: Mutex::new(refused), ..Heard::default() });
+/// Starts a receiver and creates a queue for it that subscribes only to circuit breaker events.
+async fn setup(directory: &std::path::Path, rejections: u32) -> (Arc<FakeReceiver>, Arc<WebhookQueue>, CancellationToken) {
+    let receiver = Arc::new(FakeReceiver { rejections: Mutex::new(rejections), ..FakeReceiver::default() });
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let url = format!("http://{}/hook", listener.local_addr().unwrap());
     let stop = CancellationToken::new();
-    let app = axum::Router::new().route("/hook", axum::routing::post(hear)).with_state(Arc::clone(&heard));
+    let app = axum::Router::new().route("/hook", axum::routing::post(receive)).with_state(Arc::clone(&receiver));
     let tasks = crate::shutdown::Shutdown::new();
-    let over = stop.clone();
+    let shutdown = stop.clone();
     tasks.spawn_once(async move {
-        axum::serve(listener, app).with_graceful_shutdown(over.cancelled_owned()).await.unwrap();
+        axum::serve(listener, app).with_graceful_shutdown(shutdown.cancelled_owned()).await.unwrap();
     });
     let secret_file = directory.join("key");
     std::fs::write(&secret_file, "s3cret\n").unwrap();
-    let setting = WebhookSetting { name: "t".into(), url, secret_file, events: vec![HappeningKind::Brake] };
-    let line = Arc::new(Line::new(&setting, "fleet", Arc::new(Chance::new(1))).unwrap().hasty());
-    (heard, line, stop)
+    let setting = WebhookConfig { name: "t".into(), url, secret_file, events: vec![FleetEventKind::CircuitBreaker] };
+    let queue = Arc::new(WebhookQueue::new(&setting, "fleet", Arc::new(Rng::new(1))).unwrap().with_fast_retries());
+    (receiver, queue, stop)
 }
 
-fn brake(number: i64) -> Happening {
-    Happening::new(HappeningKind::Brake, number, &format!("brake {number}"))
+fn breaker_event(number: i64) -> FleetEvent {
+    FleetEvent::new(FleetEventKind::CircuitBreaker, number, &format!("brake {number}"))
 }
 
-async fn until(heard: &Heard, many: usize) -> Vec<(String, String)> {
+async fn wait_for(receiver: &FakeReceiver, count: usize) -> Vec<(String, String)> {
     let wait = async {
         loop {
-            let taken = heard.taken.lock().unwrap().clone();
-            if taken.len() >= many {
-                return taken;
+            let received = receiver.received.lock().unwrap().clone();
+            if received.len() >= count {
+                return received;
             }
             tokio::time::sleep(Duration::from_millis(5)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(20), wait).await.expect("they are delivered")
+    tokio::time::timeout(Duration::from_secs(20), wait).await.expect("events are delivered")
 }
 
 #[tokio::test]
-async fn events_are_signed_and_come_in_order_though_a_receiver_fails() {
+async fn delivers_signed_events_in_order_despite_failures() {
     let directory = tempfile::tempdir().unwrap();
-    let (heard, line, stop) = both(directory.path(), 3).await;
-    (1..=5).for_each(|number| line.tell(&brake(number)));
-    line.tell(&Happening::new(HappeningKind::Stuck, 9, "nobody asked for it"));
-    let deliver = async { line.run(stop.clone()).await };
-    let (taken, ()) = tokio::join!(
+    let (receiver, queue, stop) = setup(directory.path(), 3).await;
+    (1..=5).for_each(|number| queue.enqueue(&breaker_event(number)));
+    queue.enqueue(&FleetEvent::new(FleetEventKind::Stuck, 9, "not subscribed"));
+    let deliver = async { queue.run(stop.clone()).await };
+    let (received, ()) = tokio::join!(
         async {
-            let taken = until(&heard, 5).await;
+            let received = wait_for(&receiver, 5).await;
             stop.cancel();
-            taken
+            received
         },
         deliver
     );
-    assert_eq!(taken.len(), 5);
-    for (number, (signed, body)) in (1..).zip(&taken) {
+    assert_eq!(received.len(), 5);
+    for (number, (signed, body)) in (1..).zip(&received) {
         assert!(body.contains(&format!("\"text\":\"brake {number}\"")), "{body}");
         let seconds = signed.trim_start_matches("t=").split(',').next().unwrap().parse().unwrap();
         assert_eq!(*signed, signature(b"s3cret", seconds, body.as_bytes()));
@@ -97,90 +97,91 @@ async fn events_are_signed_and_come_in_order_though_a_receiver_fails() {
 }
 
 #[tokio::test]
-async fn what_waits_is_bounded_and_what_was_left_out_is_counted() {
+async fn full_queue_drops_and_counts_events() {
     let directory = tempfile::tempdir().unwrap();
-    let (heard, line, stop) = both(directory.path(), 0).await;
-    (0..1_207).for_each(|number| line.tell(&brake(number)));
-    let deliver = async { line.run(stop.clone()).await };
-    let (taken, ()) = tokio::join!(
+    let (receiver, queue, stop) = setup(directory.path(), 0).await;
+    (0..1_207).for_each(|number| queue.enqueue(&breaker_event(number)));
+    let deliver = async { queue.run(stop.clone()).await };
+    let (received, ()) = tokio::join!(
         async {
-            let taken = until(&heard, 1_000).await;
+            let received = wait_for(&receiver, 1_000).await;
             stop.cancel();
-            taken
+            received
         },
         deliver
     );
-    assert_eq!(taken.len(), 1_000);
-    assert!(taken[0].1.contains("\"missed\":207") && taken[1].1.contains("\"missed\":0"), "{}", taken[0].1);
+    assert_eq!(received.len(), 1_000);
+    assert!(received[0].1.contains("\"missed\":207") && received[1].1.contains("\"missed\":0"), "{}", received[0].1);
 }
 
-/// Merges an evaluation that returns so many repositories.
-async fn evaluate(db: &Database, many: i64) {
-    let into = MergeInto {
+/// Merges an evaluation that returns the given number of repositories.
+async fn evaluate(db: &Database, count: i64) {
+    let into = MergeParams {
         goal: "probe".into(),
         digest: "d".into(),
         subject: SubjectKind::Repository,
         repair: None,
-        last_copies: false,
+        last_replicas: false,
         began_at: db.now().await.unwrap(),
         lag_ms: 0,
         backoff_ms: Vec::new(),
         stuck_after: 3,
-        in_a_row: 1,
-        brake: None,
-        removes: false,
-        most: 100,
+        required_evaluations: 1,
+        breaker: None,
+        removes_replicas: false,
+        max_findings: 100,
     };
-    let row = |id| Exception {
+    let row = |id| Violation {
         subject: Subject::Repository(RepositoryId(id)),
         priority: 1,
         reason: None,
-        hints: Hints::default(),
+        hints: PlanHints::default(),
         evidence: serde_json::Map::new(),
     };
-    let mut merge = Merge::begin(db, into).await.unwrap();
-    merge.add(&(1..=many).map(row).collect::<Vec<_>>()).await.unwrap();
+    let mut merge = FindingMerge::begin(db, into).await.unwrap();
+    merge.add(&(1..=count).map(row).collect::<Vec<_>>()).await.unwrap();
     merge.finish(1).await.unwrap();
 }
 
 #[tokio::test]
-async fn what_was_before_is_no_news_and_what_comes_is_told_once() {
-    let scratch = Scratch::sqlite().await.unwrap();
+async fn reports_only_new_events_once() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
     let db = scratch.database();
-    Crowd { fileservers: 3, open: 30, due: 30 }.fill(db).await.unwrap();
-    let mut seen = Seen::begin(db).await.unwrap();
-    assert_eq!(seen.news(db).await.unwrap(), []);
-    // The crowd's findings are of another goal: one evaluation opens some, the next closes them.
+    SyntheticBacklog { fileservers: 3, open: 30, due: 30 }.fill(db).await.unwrap();
+    let mut cursor = EventCursor::at_current(db).await.unwrap();
+    assert_eq!(cursor.new_events(db).await.unwrap(), []);
+    // The seeded findings belong to another goal. One evaluation opens findings and the next closes
+    // them.
     for (rows, event, text) in [
-        (2, HappeningKind::FindingOpened, "goal probe has 2 findings more, crowd/1 first"),
-        (0, HappeningKind::FindingClosed, "goal probe has 2 findings less, crowd/1 first"),
+        (2, FleetEventKind::FindingOpened, "goal probe: 2 findings opened, including crowd/1"),
+        (0, FleetEventKind::FindingClosed, "goal probe: 2 findings closed, including crowd/1"),
     ] {
         evaluate(db, rows).await;
-        let news = seen.news(db).await.unwrap();
+        let events = cursor.new_events(db).await.unwrap();
         assert_eq!(
-            news.iter().map(|one| (one.event, one.text.as_str())).collect::<Vec<_>>(),
+            events.iter().map(|item| (item.event, item.text.as_str())).collect::<Vec<_>>(),
             [(event, text)]
         );
-        assert_eq!((news[0].count, news[0].findings.len()), (Some(2), 2));
-        assert_eq!(seen.news(db).await.unwrap(), [], "told once");
+        assert_eq!((events[0].count, events[0].findings.len()), (Some(2), 2));
+        assert_eq!(cursor.new_events(db).await.unwrap(), [], "each event is reported once");
     }
     scratch.close().await;
 }
 
 #[tokio::test]
-async fn what_happened_before_a_reading_failed_is_told_by_the_next() {
-    let scratch = Scratch::sqlite().await.unwrap();
+async fn failed_poll_loses_no_events() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
     let db = scratch.database();
-    Crowd { fileservers: 3, open: 30, due: 30 }.fill(db).await.unwrap();
-    let mut seen = Seen::begin(db).await.unwrap();
+    SyntheticBacklog { fileservers: 3, open: 30, due: 30 }.fill(db).await.unwrap();
+    let mut cursor = EventCursor::at_current(db).await.unwrap();
     evaluate(db, 2).await;
     for (text, fails) in
         [("ALTER TABLE brakes RENAME TO away", true), ("ALTER TABLE away RENAME TO brakes", false)]
     {
         on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
-        let news = seen.news(db).await;
-        assert_eq!(news.is_err(), fails, "{news:?}");
-        assert!(fails || news.unwrap().iter().any(|one| one.event == HappeningKind::FindingOpened));
+        let events = cursor.new_events(db).await;
+        assert_eq!(events.is_err(), fails, "{events:?}");
+        assert!(fails || events.unwrap().iter().any(|item| item.event == FleetEventKind::FindingOpened));
     }
     scratch.close().await;
 }

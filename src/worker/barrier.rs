@@ -12,14 +12,14 @@ use tokio::sync::Mutex;
 use tokio::time::Instant;
 
 /// Interval between checks for the open push to close.
-const POLL: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The barrier of one attempt. If the worker dies, the barrier expires on its own.
 #[derive(Default)]
-pub(super) struct WriteBarrier(Mutex<Option<Lease>>);
+pub(super) struct WriteBarrier(Mutex<Option<BarrierLease>>);
 
 #[derive(Clone, Copy)]
-struct Lease {
+struct BarrierLease {
     repository: RepositoryId,
     until: Millis,
     raised_at: Instant,
@@ -38,14 +38,14 @@ impl WriteBarrier {
         let mut slot = self.0.lock().await;
         if slot.is_none() {
             let until = barrier::raise(db, repository, epoch).await?;
-            *slot = until.map(|until| Lease { repository, until, raised_at: Instant::now() });
+            *slot = until.map(|until| BarrierLease { repository, until, raised_at: Instant::now() });
         }
         while slot.is_some_and(|lease| lease.raised_at.elapsed() < barrier::LIFETIME) {
-            match pushes::standing(db, repository).await?.ahead {
+            match pushes::blockers(db, repository).await?.open_push {
                 None => return Ok(true),
                 // An in-doubt push does not close without recovery.
                 Some(push) if push.left_ms < 0 || push.undecided.is_some() => break,
-                Some(_) => tokio::time::sleep(POLL).await,
+                Some(_) => tokio::time::sleep(POLL_INTERVAL).await,
             }
         }
         Ok(false)

@@ -1,14 +1,13 @@
-//! Exec: an operator's own program, run for one finding.
+//! The exec step: runs an operator-supplied program for one finding.
 //!
-//! The program is the one that this machine's repair file names, never one that SQL names. It
-//! gets the finding as one JSON object on its standard input, a cleared environment and a
-//! process group of its own; its exit says how the attempt ended: 0 done, 75 try later (no try
-//! is used up), anything else failed. The last line that it wrote is kept as the result. At its
-//! deadline the whole group is ended. What it does is its own business: whether it helped, the
-//! goal's next evaluation says.
+//! The program always comes from the local repair file, never from the database. It receives the
+//! finding as one JSON object on standard input, and runs with a cleared environment in its own
+//! process group. Exit code 0 means success, 75 means try later (no retry is used) and any other
+//! code is a failure. The last line of output becomes the result message. The whole group is killed
+//! at the deadline. The goal's next evaluation determines whether the program helped.
 
 use super::Worker;
-use super::outcome::Outcome;
+use super::outcome::StepOutcome;
 use crate::clock;
 use crate::database::{fileservers, findings, repositories};
 use crate::model::attempt::Attempt;
@@ -20,61 +19,62 @@ use tokio_util::task::TaskTracker;
 #[cfg(test)]
 mod tests;
 
-/// A program that says so could not work now, and not by its own fault (`EX_TEMPFAIL` of sysexits).
-const TRY_LATER: i32 = 75;
+/// Exit code for a temporary failure (`EX_TEMPFAIL` in sysexits).
+const EX_TEMPFAIL: i32 = 75;
 
-/// Whether programs may be run here, and who sees to those whose attempt is gone.
+/// Controls whether programs may run on this worker, and tracks the cleanup of programs whose
+/// attempt has ended.
 #[derive(Debug, Clone)]
-pub struct Programs {
+pub struct ProgramRunner {
     allowed: bool,
     reaper: TaskTracker,
 }
 
-impl Programs {
-    /// For a worker that runs programs, or that leaves their attempts to others.
+impl ProgramRunner {
+    /// Creates a runner. If `allowed` is false, exec attempts are left to other workers.
     #[must_use]
     pub fn new(allowed: bool) -> Self {
         Self { allowed, reaper: TaskTracker::new() }
     }
 
-    /// Whether attempts that run programs are claimed.
+    /// Whether this worker claims exec attempts.
     #[must_use]
     pub const fn allowed(&self) -> bool {
         self.allowed
     }
 
-    /// Waits until programs that were given up are gone; no longer than their patience.
-    pub(super) async fn buried(&self) {
+    /// Waits for cancelled programs to exit, for at most twice their termination timeout.
+    pub(super) async fn wait_for_exit(&self) {
         self.reaper.close();
-        let _ = tokio::time::timeout(program::PATIENCE * 2, self.reaper.wait()).await;
+        let _ = tokio::time::timeout(program::TERMINATION_TIMEOUT * 2, self.reaper.wait()).await;
     }
 }
 
-/// What a program is told.
+/// JSON input passed to a program.
 #[derive(Debug, serde::Serialize)]
-struct Told<'a> {
+struct ProgramInput<'a> {
     version: u8,
     goal: &'a str,
     repair: &'a str,
-    subject: About,
+    subject: SubjectInput,
     finding: i64,
     reason: Option<&'a str>,
     evidence: &'a serde_json::Map<String, serde_json::Value>,
-    attempt: Try,
+    attempt: AttemptInput,
     deadline: String,
     deadline_seconds: u64,
 }
 
 #[derive(Debug, serde::Serialize)]
-struct Try {
+struct AttemptInput {
     id: i64,
     number: i32,
     ineffective: i32,
 }
 
-/// The subject, with names beside numbers.
+/// The subject of the finding, with both names and IDs.
 #[derive(Debug, Default, serde::Serialize)]
-struct About {
+struct SubjectInput {
     kind: &'static str,
     #[serde(skip_serializing_if = "Option::is_none")]
     repository_id: Option<i64>,
@@ -90,53 +90,53 @@ struct About {
 
 impl Worker {
     /// Runs the program of the attempt's repair.
-    pub(super) async fn exec(&self, attempt: &Attempt) -> Outcome {
+    pub(super) async fn exec(&self, attempt: &Attempt) -> StepOutcome {
         match self.try_exec(attempt).await {
             Ok(outcome) | Err(outcome) => outcome,
         }
     }
 
-    async fn try_exec(&self, attempt: &Attempt) -> Result<Outcome, Outcome> {
+    async fn try_exec(&self, attempt: &Attempt) -> Result<StepOutcome, StepOutcome> {
         let command =
-            self.repairs.now().get(&attempt.repair).map(|repair| repair.exec.clone()).unwrap_or_default();
-        let Some(named) = command.first() else {
-            return Err(Outcome::Away(format!("this worker has no file for a program {}", attempt.repair)));
+            self.repairs.snapshot().get(&attempt.repair).map(|repair| repair.exec.clone()).unwrap_or_default();
+        let Some(executable) = command.first() else {
+            return Err(StepOutcome::Unavailable(format!("this worker has no repair file with a program for {}", attempt.repair)));
         };
-        let path = program::checked(named).map_err(Outcome::failed)?;
-        let within = Duration::from_millis(u64::try_from(attempt.plan.deadline_ms).unwrap_or(0));
-        let Some(finding) = findings::one(&self.database, attempt.finding_id).await? else {
-            return Err(Outcome::Stale("its finding is closed".into()));
+        let path = program::check_executable(executable).map_err(StepOutcome::failed)?;
+        let timeout = Duration::from_millis(u64::try_from(attempt.plan.deadline_ms).unwrap_or(0));
+        let Some(finding) = findings::by_id(&self.database, attempt.finding_id).await? else {
+            return Err(StepOutcome::Stale("the finding is closed".into()));
         };
-        let about = self.about(&attempt.subject).await?;
-        let input = told(attempt, &finding, about, within)?;
-        let ended = program::run(&path, &command[1..], &input, within, &self.programs.reaper).await;
-        Ok(verdict(&ended.map_err(Outcome::failed)?, within))
+        let subject_input = self.subject_input(&attempt.subject).await?;
+        let input = encode_input(attempt, &finding, subject_input, timeout)?;
+        let exit = program::run(&path, &command[1..], &input, timeout, &self.programs.reaper).await;
+        Ok(exit_outcome(&exit.map_err(StepOutcome::failed)?, timeout))
     }
 
-    async fn about(&self, subject: &Subject) -> Result<About, Outcome> {
-        let mut about = About { kind: subject.kind().as_str(), ..About::default() };
+    async fn subject_input(&self, subject: &Subject) -> Result<SubjectInput, StepOutcome> {
+        let mut subject_input = SubjectInput { kind: subject.kind().as_str(), ..SubjectInput::default() };
         if let Some(id) = subject.repository() {
-            let Some(known) = repositories::by_id(&self.database, id).await? else {
-                return Err(Outcome::Stale("there is no such repository any more".into()));
+            let Some(row) = repositories::by_id(&self.database, id).await? else {
+                return Err(StepOutcome::Stale("the repository no longer exists".into()));
             };
-            (about.repository_id, about.repository) = (Some(id.0), Some(known.name));
+            (subject_input.repository_id, subject_input.repository) = (Some(id.0), Some(row.name));
         }
         if let Some(id) = subject.fileserver() {
-            let Some(known) = fileservers::by_ids(&self.database, &[id]).await?.pop() else {
-                return Err(Outcome::Stale(format!("fileserver {id} left the fleet")));
+            let Some(row) = fileservers::by_ids(&self.database, &[id]).await?.pop() else {
+                return Err(StepOutcome::Stale(format!("fileserver {id} was removed from the fleet")));
             };
-            (about.fileserver_id, about.fileserver) = (Some(id.0), Some(known.name));
+            (subject_input.fileserver_id, subject_input.fileserver) = (Some(id.0), Some(row.name));
         }
         if let Subject::Key(key) = subject {
-            about.key = Some(key.clone());
+            subject_input.key = Some(key.clone());
         }
-        Ok(about)
+        Ok(subject_input)
     }
 }
 
-fn told(attempt: &Attempt, finding: &Finding, subject: About, within: Duration) -> Result<Vec<u8>, Outcome> {
-    let until = clock::now().saturating_add(super::millis(within));
-    let told = Told {
+fn encode_input(attempt: &Attempt, finding: &Finding, subject: SubjectInput, timeout: Duration) -> Result<Vec<u8>, StepOutcome> {
+    let until = clock::now().saturating_add(super::millis(timeout));
+    let encode_input = ProgramInput {
         version: 1,
         goal: &attempt.goal,
         repair: &attempt.repair,
@@ -144,31 +144,31 @@ fn told(attempt: &Attempt, finding: &Finding, subject: About, within: Duration) 
         finding: attempt.finding_id.0,
         reason: finding.reason.as_deref(),
         evidence: &finding.evidence,
-        attempt: Try { id: attempt.id.0, number: attempt.number, ineffective: finding.ineffective },
+        attempt: AttemptInput { id: attempt.id.0, number: attempt.number, ineffective: finding.ineffective },
         deadline: chrono::DateTime::from_timestamp_millis(until).unwrap_or_default().to_rfc3339(),
-        deadline_seconds: within.as_secs(),
+        deadline_seconds: timeout.as_secs(),
     };
-    let mut text = serde_json::to_vec(&told).map_err(|error| Outcome::failed(error.to_string()))?;
+    let mut text = serde_json::to_vec(&encode_input).map_err(|error| StepOutcome::failed(error.to_string()))?;
     text.push(b'\n');
     Ok(text)
 }
 
-/// What an end means; the last line speaks for the program.
-fn verdict(ended: &program::Ended, within: Duration) -> Outcome {
-    let said = |otherwise: String| if ended.said.is_empty() { otherwise } else { ended.said.clone() };
-    match ended.how {
-        program::How::Exit(0) => Outcome::Succeeded { message: said("done".into()), bytes: 0 },
-        program::How::Exit(TRY_LATER) => Outcome::Away(said("it asked to be tried later".into())),
-        program::How::Exit(code) => Outcome::failed(match ended.said.as_str() {
-            "" => format!("it ended with exit code {code} and no word"),
-            words => format!("exit code {code}: {words}"),
+/// Maps a program's exit to an outcome. The last line of output becomes the message.
+fn exit_outcome(exit: &program::ProgramOutput, timeout: Duration) -> StepOutcome {
+    let output_or = |fallback: String| if exit.message.is_empty() { fallback } else { exit.message.clone() };
+    match exit.termination {
+        program::Termination::Exit(0) => StepOutcome::Succeeded { message: output_or("done".into()), bytes: 0 },
+        program::Termination::Exit(EX_TEMPFAIL) => StepOutcome::Unavailable(output_or("the program requested a later retry".into())),
+        program::Termination::Exit(code) => StepOutcome::failed(match exit.message.as_str() {
+            "" => format!("exit code {code} with no output"),
+            output => format!("exit code {code}: {output}"),
         }),
-        program::How::Signal => Outcome::failed(said("it was ended by a signal".into())),
-        program::How::Deadline => {
-            Outcome::failed(format!("it did not end within {} s and was ended", within.as_secs()))
+        program::Termination::Signal => StepOutcome::failed(output_or("the program was killed by a signal".into())),
+        program::Termination::TimedOut => {
+            StepOutcome::failed(format!("the program timed out after {} s and was killed", timeout.as_secs()))
         }
-        program::How::TooMuch => {
-            Outcome::failed(format!("it wrote more than {} MiB and was ended", program::MOST >> 20))
+        program::Termination::OutputLimit => {
+            StepOutcome::failed(format!("the program exceeded {} MiB of output and was killed", program::MAX_OUTPUT_BYTES >> 20))
         }
     }
 }

@@ -1,88 +1,90 @@
-//! How an attempt ends, and what errors mean: away, not ours, or failed.
+//! Attempt outcomes, and the mapping from RPC and database errors to them.
 
 use crate::database::DatabaseError;
 use crate::fleet::CallError;
 use crate::model::id::FileserverId;
-use crate::model::wire::RefusalCode;
+use crate::model::wire::RpcErrorCode;
 
-/// What became of one attempt's work.
+/// The result of running one attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) enum Outcome {
-    /// The step was done; the next evaluation says whether the goal is met.
+pub(super) enum StepOutcome {
+    /// The step completed. The next evaluation determines whether the goal is met.
     Succeeded {
-        /// What was seen, for people.
+        /// Human-readable result.
         message: String,
-        /// Bytes that were moved.
+        /// Bytes transferred.
         bytes: i64,
     },
-    /// It was not; a try is used up.
+    /// The step failed. Uses one retry.
     Failed {
-        /// What was seen, for people.
+        /// Human-readable error.
         message: String,
-        /// The source, where the failure was its own: it is to be verified.
+        /// The source fileserver, if it caused the failure. Its replica is flagged for
+        /// verification.
         blame: Option<FileserverId>,
     },
-    /// It was not, since the source is not what SQL takes it for: a try is used up, and another source comes first
-    /// until this one was verified.
+    /// The step failed because the source replica does not match its database record. Uses one
+    /// retry. Other sources are preferred until this one has been verified.
     BadSource {
-        /// What was seen, for people.
+        /// Human-readable error.
         message: String,
-        /// The source.
+        /// The source fileserver.
         blame: Option<FileserverId>,
     },
-    /// There was nothing to do, or the plan was no longer true.
+    /// There was nothing to do, or the plan was out of date.
     Stale(String),
-    /// Somebody did not answer, or is busy: no try is used up.
-    Away(String),
+    /// A dependency was unreachable or busy. Uses no retry.
+    Unavailable(String),
     /// A push invalidated a comparison. The step is repeated once under the write barrier.
     ConcurrentPush,
-    /// An agent saw a higher epoch. If SQL agrees, nothing is written.
-    OldEpoch(String),
-    /// The attempt is not this worker's any more: nothing is written.
-    NotOurs(String),
-    /// The worker stops: the attempt goes back to the queue.
-    HandBack,
+    /// An agent has seen a higher epoch. Nothing is written if the database confirms it.
+    StaleEpoch(String),
+    /// This worker no longer owns the attempt. Nothing is written.
+    NotOwned(String),
+    /// The worker is shutting down. The attempt returns to the queue.
+    Requeue,
 }
 
-impl Outcome {
-    /// A failure that nobody is to blame for.
+impl StepOutcome {
+    /// Creates a failure that blames no source.
     pub(super) fn failed(message: impl Into<String>) -> Self {
         Self::Failed { message: message.into(), blame: None }
     }
 
-    /// What an error of a call means. `source` is the fileserver that was copied from.
-    pub(super) fn of_call(error: CallError, source: Option<FileserverId>) -> Self {
+    /// Maps an RPC error to an outcome. `source` is the source fileserver of the transfer.
+    pub(super) fn from_rpc_error(error: CallError, source: Option<FileserverId>) -> Self {
         match error {
             CallError::Unreachable { .. } | CallError::TimedOut { .. } | CallError::Cancelled => {
-                Self::Away(error.to_string())
+                Self::Unavailable(error.to_string())
             }
-            CallError::Unreadable { .. } => Self::failed(error.to_string()),
-            CallError::Refused(refusal) => match refusal.code {
-                RefusalCode::OldEpoch => Self::OldEpoch(refusal.message),
-                RefusalCode::Busy | RefusalCode::Cancelled => Self::Away(refusal.message),
-                RefusalCode::SourceFailed => Self::Failed { message: refusal.message, blame: source },
-                RefusalCode::SourceDamaged => Self::BadSource { message: refusal.message, blame: source },
-                _ => Self::failed(refusal.to_string()),
+            CallError::InvalidResponse { .. } => Self::failed(error.to_string()),
+            CallError::Rejected(rejection) => match rejection.code {
+                RpcErrorCode::StaleEpoch => Self::StaleEpoch(rejection.message),
+                RpcErrorCode::Busy | RpcErrorCode::Cancelled => Self::Unavailable(rejection.message),
+                RpcErrorCode::SourceFailed => Self::Failed { message: rejection.message, blame: source },
+                RpcErrorCode::SourceCorrupt => Self::BadSource { message: rejection.message, blame: source },
+                _ => Self::failed(rejection.to_string()),
             },
         }
     }
 }
 
-impl From<DatabaseError> for Outcome {
-    /// A database that is away is nobody's failure; one that refuses is a plan that is no longer true.
+impl From<DatabaseError> for StepOutcome {
+    /// An unavailable database does not count as a failure. A rejected change means that the plan
+    /// is stale.
     fn from(error: DatabaseError) -> Self {
         match error {
-            DatabaseError::Refused(why) => Self::Stale(why),
-            DatabaseError::Sql { doing, source } => Self::Away(format!("{doing}: {source}")),
+            DatabaseError::Rejected(reason) => Self::Stale(reason),
+            DatabaseError::Sql { doing, source } => Self::Unavailable(format!("{doing}: {source}")),
             other => Self::failed(other.to_string()),
         }
     }
 }
 
-/// A short word for a refusal's code, where a step branches on it.
-pub(super) fn refused(error: &CallError) -> Option<RefusalCode> {
+/// Returns the error code if the agent rejected the request.
+pub(super) fn rpc_error_code(error: &CallError) -> Option<RpcErrorCode> {
     match error {
-        CallError::Refused(refusal) => Some(refusal.code),
+        CallError::Rejected(rejection) => Some(rejection.code),
         _ => None,
     }
 }
@@ -90,30 +92,30 @@ pub(super) fn refused(error: &CallError) -> Option<RefusalCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::Refusal;
+    use crate::model::wire::RpcError;
 
-    fn refusal(code: RefusalCode) -> Outcome {
-        Outcome::of_call(CallError::Refused(Refusal::new(code, "x")), Some(FileserverId(7)))
+    fn rejection(code: RpcErrorCode) -> StepOutcome {
+        StepOutcome::from_rpc_error(CallError::Rejected(RpcError::new(code, "x")), Some(FileserverId(7)))
     }
 
     #[test]
-    fn silence_and_being_busy_use_up_no_try() {
-        let silent = CallError::Unreachable { fileserver: "fs-1".into(), why: "refused".into() };
-        assert!(matches!(Outcome::of_call(silent, None), Outcome::Away(_)));
-        assert!(matches!(refusal(RefusalCode::Busy), Outcome::Away(_)));
+    fn unreachable_or_busy_agent_uses_no_retry() {
+        let unreachable = CallError::Unreachable { fileserver: "fs-1".into(), reason: "refused".into() };
+        assert!(matches!(StepOutcome::from_rpc_error(unreachable, None), StepOutcome::Unavailable(_)));
+        assert!(matches!(rejection(RpcErrorCode::Busy), StepOutcome::Unavailable(_)));
     }
 
     #[test]
-    fn a_failure_at_the_source_is_the_sources() {
-        let expected = Outcome::Failed { message: "x".into(), blame: Some(FileserverId(7)) };
-        assert_eq!(refusal(RefusalCode::SourceFailed), expected);
-        let expected = Outcome::BadSource { message: "x".into(), blame: Some(FileserverId(7)) };
-        assert_eq!(refusal(RefusalCode::SourceDamaged), expected);
-        assert!(matches!(refusal(RefusalCode::DiskFull), Outcome::Failed { blame: None, .. }));
+    fn source_errors_blame_the_source() {
+        let expected = StepOutcome::Failed { message: "x".into(), blame: Some(FileserverId(7)) };
+        assert_eq!(rejection(RpcErrorCode::SourceFailed), expected);
+        let expected = StepOutcome::BadSource { message: "x".into(), blame: Some(FileserverId(7)) };
+        assert_eq!(rejection(RpcErrorCode::SourceCorrupt), expected);
+        assert!(matches!(rejection(RpcErrorCode::DiskFull), StepOutcome::Failed { blame: None, .. }));
     }
 
     #[test]
-    fn a_higher_epoch_at_the_agent_is_told_apart_from_failure() {
-        assert!(matches!(refusal(RefusalCode::OldEpoch), Outcome::OldEpoch(_)));
+    fn stale_epoch_is_distinct_from_failure() {
+        assert!(matches!(rejection(RpcErrorCode::StaleEpoch), StepOutcome::StaleEpoch(_)));
     }
 }

@@ -1,20 +1,20 @@
-//! The steps: each does the one next safe action of an attempt against agents, and records it.
+//! Repair steps. Each step performs one safe action through agents and records the result.
 
 use super::Worker;
 use super::barrier::WriteBarrier;
-use super::facts::{Ends, Facts};
-use super::outcome::Outcome;
+use super::snapshot::{StepEndpoints, RepositorySnapshot};
+use super::outcome::StepOutcome;
 use crate::database::repositories;
-use crate::fleet::{Agents, CallError, Watch};
+use crate::fleet::{AgentClient, CallError, CallControl};
 use crate::model::attempt::{Attempt, Step};
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::{ChecksumAnswer, ChecksumRequest, Progress};
+use crate::model::wire::{ChecksumResponse, ChecksumRequest, OperationProgress};
 use std::time::Duration;
 
 mod catch_up;
 mod compare;
-mod moving;
+mod relocate;
 mod purge;
 mod remove;
 mod repack;
@@ -23,74 +23,74 @@ mod resume;
 mod resync;
 mod salvage;
 mod scrub;
-mod settle;
+mod recover_push;
 mod verify;
 
 pub(super) use purge::purge;
-pub(super) use settle::settle;
+pub(super) use recover_push::recover_push;
 
-/// How often it is said that a checksum is waited for.
-const SAID: Duration = Duration::from_secs(1);
+/// Interval between progress updates while waiting for a checksum.
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 
-/// What a step is given besides its facts.
-pub(super) struct Task<'a> {
-    /// The repository.
+/// The inputs of a step, other than the repository snapshot.
+pub(super) struct StepContext<'a> {
+    /// ID of the repository being repaired.
     pub(super) repository: RepositoryId,
-    /// Database, agents, settings.
+    /// Provides the database, the agent client and the settings.
     pub(super) worker: &'a Worker,
-    /// The attempt.
+    /// The claimed attempt.
     pub(super) attempt: &'a Attempt,
-    /// Who is called.
-    pub(super) ends: &'a Ends,
-    /// The bounds of long calls.
-    pub(super) watch: &'a Watch,
+    /// Source and destination agents.
+    pub(super) endpoints: &'a StepEndpoints,
+    /// Cancellation, idle timeout and progress for long-running calls.
+    pub(super) watch: &'a CallControl,
     /// Delays pushes while a checksum is compared and recorded.
     pub(super) barrier: &'a WriteBarrier,
 }
 
-/// What a step came to; the error is the ending that it has instead of its own.
-pub(super) type Done = Result<Outcome, Outcome>;
+/// The result of a step. `Err` carries an outcome that ended the step early.
+pub(super) type StepResult = Result<StepOutcome, StepOutcome>;
 
-/// Does the attempt's step.
-pub(super) async fn perform(task: &Task<'_>, facts: Facts) -> Done {
-    match task.attempt.plan.step {
-        Step::Resync if task.ends.source.is_none() => salvage::salvage(task, facts).await,
-        Step::Resync => resync::resync(task, facts).await,
-        Step::Replicate => replicate::replicate(task, facts).await,
-        Step::Move => moving::move_away(task, facts).await,
-        Step::Verify => verify::verify(task, facts).await,
-        Step::Scrub => scrub::scrub(task, facts).await,
-        Step::Repack => repack::repack(task, facts).await,
-        Step::Resume => resume::resume(task, facts).await,
-        Step::Remove => remove::remove(task, facts).await,
-        Step::Purge => purge::purge(task.worker, task.attempt, task.watch, task.barrier).await,
-        Step::Settle | Step::Exec => Err(Outcome::Stale("it is done to no single replica".into())),
+/// Runs the attempt's step.
+pub(super) async fn run(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    match ctx.attempt.plan.step {
+        Step::Resync if ctx.endpoints.source.is_none() => salvage::salvage(ctx, snapshot).await,
+        Step::Resync => resync::resync(ctx, snapshot).await,
+        Step::Replicate => replicate::replicate(ctx, snapshot).await,
+        Step::Move => relocate::move_replica(ctx, snapshot).await,
+        Step::Verify => verify::verify(ctx, snapshot).await,
+        Step::Scrub => scrub::scrub(ctx, snapshot).await,
+        Step::Repack => repack::repack(ctx, snapshot).await,
+        Step::Resume => resume::resume(ctx, snapshot).await,
+        Step::Remove => remove::remove(ctx, snapshot).await,
+        Step::Purge => purge::purge(ctx.worker, ctx.attempt, ctx.watch, ctx.barrier).await,
+        Step::RecoverPush | Step::Exec => Err(StepOutcome::Stale("the step does not apply to a single replica".into())),
     }
 }
 
-impl Task<'_> {
-    fn agents(&self) -> &Agents {
+impl StepContext<'_> {
+    fn agents(&self) -> &AgentClient {
         &self.worker.agents
     }
 
-    /// What is true now; none: there is no such repository any more.
-    async fn facts(&self) -> crate::database::Result<Option<Facts>> {
-        Facts::read(&self.worker.database, self.repository, self.attempt).await
+    /// Loads a fresh snapshot. Returns `None` if the repository no longer exists.
+    async fn load_snapshot(&self) -> crate::database::Result<Option<RepositorySnapshot>> {
+        RepositorySnapshot::load(&self.worker.database, self.repository, self.attempt).await
     }
 
-    /// Reads the facts again. The attempt is stale if the repository was removed.
-    async fn current_facts(&self) -> Result<Facts, Outcome> {
-        let facts = self.facts().await?.filter(|facts| facts.repository.removed_at.is_none());
-        facts.ok_or_else(|| Outcome::Stale("the repository was removed".into()))
+    /// Loads a fresh snapshot. The attempt is stale if the repository was removed.
+    async fn current_snapshot(&self) -> Result<RepositorySnapshot, StepOutcome> {
+        let snapshot = self.load_snapshot().await?.filter(|snapshot| snapshot.repository.removed_at.is_none());
+        snapshot.ok_or_else(|| StepOutcome::Stale("the repository was removed".into()))
     }
 
     /// Raises the write barrier after a push invalidated try number `round`. The barrier is
     /// released by [`Self::resume_pushes`] or when the attempt ends.
-    async fn pause_pushes(&self, round: u32) -> Result<(), Outcome> {
+    async fn pause_pushes(&self, round: u32) -> Result<(), StepOutcome> {
         let phase = format!("retrying after a concurrent push (try {round})");
-        self.watch.progress.send_replace(Some(Progress { phase, bytes: 0, total: 0 }));
+        self.watch.progress.send_replace(Some(OperationProgress { phase, bytes: 0, total: 0 }));
         if !self.barrier.raise(&self.worker.database, self.repository, self.epoch()).await? {
-            tokio::time::sleep(self.worker.chance.around(Duration::from_millis(100))).await;
+            tokio::time::sleep(self.worker.rng.jitter(Duration::from_millis(100))).await;
         }
         Ok(())
     }
@@ -104,107 +104,112 @@ impl Task<'_> {
         self.repository
     }
 
-    /// The fileserver that is changed or looked at.
-    fn here(&self) -> FileserverId {
-        self.ends.here
+    /// Returns the fileserver whose replica is modified or inspected.
+    fn destination_id(&self) -> FileserverId {
+        self.endpoints.destination_id
     }
 
     fn epoch(&self) -> i64 {
         self.attempt.epoch
     }
 
-    /// The far end of a copy. Plans without one never get here.
-    fn source(&self) -> Result<&End, Outcome> {
-        self.ends.source.as_ref().ok_or_else(|| Outcome::Stale("the plan names no source".into()))
+    /// Returns the source of the transfer. Only called for plans that have one.
+    fn source(&self) -> Result<&Endpoint, StepOutcome> {
+        self.endpoints.source.as_ref().ok_or_else(|| StepOutcome::Stale("the plan has no source".into()))
     }
 
-    /// An error of a call that copies.
-    fn failed_copy(&self, error: CallError) -> Outcome {
-        Outcome::of_call(error, self.attempt.plan.source_id)
+    /// Maps an error from a transfer RPC to an outcome.
+    fn transfer_error(&self, error: CallError) -> StepOutcome {
+        StepOutcome::from_rpc_error(error, self.attempt.plan.source_id)
     }
 
-    /// Takes one checksum behind the fence of the last closed push, within the configured time. Its agent is silent
-    /// meanwhile, which is no standing still.
-    async fn checksum(&self, to: &End, push_epoch: i64) -> Result<ChecksumAnswer, CallError> {
-        let after = self.worker.settings.checksum;
-        let ask = ChecksumRequest { fence: Some(push_epoch) };
-        let answer = tokio::time::timeout(after, self.agents().checksum(to, self.repository(), &ask));
-        tokio::pin!(answer);
+    /// Requests a checksum, fenced at the last closed push, within the configured timeout. The
+    /// agent reports no progress meanwhile, so this function does, to avoid the stall timeout.
+    async fn checksum(&self, endpoint: &Endpoint, push_epoch: i64) -> Result<ChecksumResponse, CallError> {
+        let after = self.worker.settings.checksum_timeout;
+        let request = ChecksumRequest { fence: Some(push_epoch) };
+        let response = tokio::time::timeout(after, self.agents().checksum(endpoint, self.repository(), &request));
+        tokio::pin!(response);
         let mut waited = Duration::ZERO;
         loop {
-            match tokio::time::timeout(SAID, &mut answer).await {
-                Ok(Ok(answer)) => return answer,
-                Ok(Err(_)) => return Err(CallError::TimedOut { fileserver: to.name.clone(), after }),
-                Err(_) => waited += SAID,
+            match tokio::time::timeout(PROGRESS_INTERVAL, &mut response).await {
+                Ok(Ok(response)) => return response,
+                Ok(Err(_)) => return Err(CallError::TimedOut { fileserver: endpoint.name.clone(), after }),
+                Err(_) => waited += PROGRESS_INTERVAL,
             }
-            let phase = format!("waiting for the checksum of {} ({} s)", to.name, waited.as_secs());
-            self.watch.progress.send_replace(Some(Progress { phase, bytes: 0, total: 0 }));
+            let phase = format!("waiting for the checksum of {} ({} s)", endpoint.name, waited.as_secs());
+            self.watch.progress.send_replace(Some(OperationProgress { phase, bytes: 0, total: 0 }));
         }
     }
 
-    /// The name that stands beside the destination's copy, as its agent says; none: nothing that can be read is there, or
-    /// one that the repository once had. Numbers may have been given twice after the database went back: then the copy is
-    /// another repository's.
-    async fn name_there(&self) -> Result<Option<String>, Outcome> {
-        let (to, id) = (&self.ends.destination, self.repository());
-        let page = self.agents().contents(to, RepositoryId(id.0 - 1), 1).await;
-        let page = page.map_err(|error| Outcome::of_call(error, None))?;
-        let held = page.held.into_iter().find(|held| held.repository == id);
-        let Some(identity) = held.and_then(|held| held.identity) else { return Ok(None) };
-        let is_old = repositories::was_called(&self.worker.database, id, &identity.name).await?;
-        Ok(Some(identity.name).filter(|_| !is_old))
+    /// Returns the repository name that the agent has stored next to the destination replica.
+    /// Returns `None` if there is no readable name or if it is a former name of this repository.
+    /// IDs can be reused after a database rollback, so the replica may belong to another
+    /// repository.
+    async fn stored_repository_name(&self) -> Result<Option<String>, StepOutcome> {
+        let (endpoint, id) = (&self.endpoints.destination, self.repository());
+        let page = self.agents().contents(endpoint, RepositoryId(id.0 - 1), 1).await;
+        let page = page.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+        let entry = page.replicas.into_iter().find(|entry| entry.repository == id);
+        let Some(identity) = entry.and_then(|entry| entry.identity) else { return Ok(None) };
+        let is_former_name = repositories::had_name(&self.worker.database, id, &identity.name).await?;
+        Ok(Some(identity.name).filter(|_| !is_former_name))
     }
 
-    /// Makes sure, now and at its agent, that the source has what SQL holds definitive: what
-    /// the plan took for good may have been damaged since. A push meanwhile says nothing against it: it is asked again. Where
-    /// pushes come in between each time the attempt is done without effect: only such are counted towards the write lock,
-    /// which a repository needs that is pushed to more often than its checksum can be taken. Returns what is true by then.
+    /// Confirms with the source agent that its replica still has the authoritative checksum, and
+    /// returns the current snapshot. The replica may have been corrupted since planning.
+    ///
+    /// The check is repeated after a concurrent push. If pushes invalidate every round, the attempt
+    /// ends as ineffective. Only ineffective attempts count towards the write lock, which is needed
+    /// when pushes arrive faster than the checksum can be computed.
     ///
     /// # Errors
-    /// With the ending that the attempt has instead.
-    async fn vouch_for_source(&self, facts: &Facts) -> Result<Facts, Outcome> {
-        let mut facts = facts.clone();
-        for round in 1..=self.worker.settings.rounds {
-            if self.is_good_source(&facts).await? {
+    /// Returns the attempt's outcome if the source cannot be confirmed.
+    async fn confirm_source(&self, snapshot: &RepositorySnapshot) -> Result<RepositorySnapshot, StepOutcome> {
+        let mut snapshot = snapshot.clone();
+        for round in 1..=self.worker.settings.max_rounds {
+            if self.check_source(&snapshot).await? {
                 self.resume_pushes().await;
-                return Ok(facts);
+                return Ok(snapshot);
             }
             self.pause_pushes(round).await?;
-            let now = self.facts().await?;
-            facts = now.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
-            // The source may have missed that push: then it is none any more, and not to blame.
-            facts.ends(&self.attempt.plan)?;
+            let current = self.load_snapshot().await?;
+            snapshot = current.ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+            // The source may have missed that push. The plan is then stale, and the source is not
+            // blamed.
+            snapshot.validate_plan(&self.attempt.plan)?;
         }
-        let message = "pushes came in between each time its source was looked at";
+        let message = "concurrent pushes interrupted every check of the source";
         if self.attempt.plan.step == Step::Move {
-            // Nobody needs that copy: it is forgotten, and no push is stopped for it.
-            return Err(Outcome::failed(message));
+            // A move is optional, so abandon the new replica instead of blocking pushes for it.
+            return Err(StepOutcome::failed(message));
         }
-        Err(Outcome::Succeeded { message: format!("{message}; the next evaluation looks again"), bytes: 0 })
+        Err(StepOutcome::Succeeded { message: format!("{message}; the next evaluation will recheck"), bytes: 0 })
     }
 
-    /// `false`: something is pushed just now, and nobody can tell.
-    async fn is_good_source(&self, facts: &Facts) -> Result<bool, Outcome> {
+    /// Checks the source's checksum. Returns `false` if a concurrent push makes the result
+    /// inconclusive.
+    async fn check_source(&self, snapshot: &RepositorySnapshot) -> Result<bool, StepOutcome> {
         let blame = self.attempt.plan.source_id;
-        match self.checksum(self.source()?, facts.fence).await {
-            Ok(answer) if Some(answer.checksum) == facts.repository.checksum => Ok(true),
+        match self.checksum(self.source()?, snapshot.fence).await {
+            Ok(response) if Some(response.checksum) == snapshot.repository.checksum => Ok(true),
             Ok(_) => {
-                if facts.moved(&self.worker.database).await? {
+                if snapshot.is_outdated(&self.worker.database).await? {
                     return Ok(false);
                 }
-                let message = format!("{} no longer has the definitive checksum", self.source()?.name);
-                Err(Outcome::BadSource { message, blame })
+                let message = format!("{} no longer has the authoritative checksum", self.source()?.name);
+                Err(StepOutcome::BadSource { message, blame })
             }
-            Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => {
-                Err(Outcome::BadSource { message: format!("the source: {}", refusal.message), blame })
+            Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
+                Err(StepOutcome::BadSource { message: format!("source replica: {}", rejection.message), blame })
             }
-            Err(error) => Err(Outcome::of_call(error, blame)),
+            Err(error) => Err(StepOutcome::from_rpc_error(error, blame)),
         }
     }
 }
 
-/// Whether a refusal says that the copy there is damaged or gone.
-fn copy_is_bad(code: crate::model::wire::RefusalCode) -> bool {
-    use crate::model::wire::RefusalCode::{Damaged, NotFound};
-    matches!(code, Damaged | NotFound)
+/// Whether an RPC error code means that the replica is corrupt or missing.
+fn is_corrupt_or_missing(code: crate::model::wire::RpcErrorCode) -> bool {
+    use crate::model::wire::RpcErrorCode::{Corrupt, NotFound};
+    matches!(code, Corrupt | NotFound)
 }

@@ -1,21 +1,21 @@
-//! A fleet for the worker's tests: real SQL, real calls, agents that are a table in memory.
+//! Test fleet for the worker: a real database and real RPCs to in-memory fake agents.
 
-use super::{Programs, Recheck, Settings, Worker};
-use crate::database::findings::{Merge, MergeInto};
-use crate::database::scratch::Scratch;
+use super::{ProgramRunner, Recheck, WorkerSettings, Worker};
+use crate::database::findings::{FindingMerge, MergeParams};
+use crate::database::scratch::ScratchDatabase;
 use crate::database::{Database, attempts, fileservers, findings, repositories};
-use crate::fleet::Agents;
+use crate::fleet::AgentClient;
 use crate::model::attempt::{Plan, Step};
-use crate::model::chance::Chance;
+use crate::model::rng::Rng;
 use crate::model::checksum::Checksum;
-use crate::model::contents::EpochsAnswer;
-use crate::model::finding::{Exception, Finding, Hints, Lane, Subject};
+use crate::model::contents::EpochsResponse;
+use crate::model::finding::{Violation, Finding, PlanHints, PriorityClass, Subject};
 use crate::model::fleet::{Health, ObjectFormat, Replica, Repository};
-use crate::model::grant::{Enrolment, GRANT_HEADER, Grant, Part, Role};
+use crate::model::grant::{Credentials, GRANT_HEADER, Grant, Component, Role};
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::{ChecksumAnswer, CopyAnswer, Line, Progress, Refusal, RefusalCode, RepackAnswer};
-use crate::queue::Reminders;
-use crate::repair::Repairs;
+use crate::model::wire::{ChecksumResponse, CopyResponse, StreamMessage, OperationProgress, RpcError, RpcErrorCode, RepackResponse};
+use crate::queue::AttemptNotifier;
+use crate::repair::RepairSet;
 use crate::repair::testing::repair;
 use crate::telemetry::metrics::loops::LoopMetrics;
 use axum::Router;
@@ -34,9 +34,9 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio_util::sync::CancellationToken;
 
-mod asking;
-mod away;
-mod damage;
+mod queries;
+mod faults;
+mod corruption;
 
 pub(super) const SECRET: [u8; 32] = [7; 32];
 
@@ -44,115 +44,118 @@ pub(super) fn sum(byte: u8) -> Checksum {
     Checksum { key: 1, sum: [byte; 32] }
 }
 
-/// What the agents of a fleet hold and do.
+/// State and behaviour of the fake agents.
 #[derive(Default)]
-pub(super) struct Disks {
-    /// What each copy has; none: damaged.
-    pub(super) copies: BTreeMap<(String, RepositoryId), Option<Checksum>>,
-    /// Copies on these fileservers have damage that only a look at every object shows; their agents take one.
-    pub(super) rotten: BTreeSet<String>,
+pub(super) struct FakeAgentState {
+    /// Checksum of each replica, or `None` if it is corrupt.
+    pub(super) replicas: BTreeMap<(String, RepositoryId), Option<Checksum>>,
+    /// Fileservers whose replicas have corruption that only a full object check finds. Their agents
+    /// run that check.
+    pub(super) corrupt_objects: BTreeSet<String>,
     /// Number of in-place resyncs that will fail. A rebuild resets it to zero.
     pub(super) failing_fetches: u32,
-    /// Long work on these fileservers never ends.
+    /// Fileservers on which long-running operations hang.
     pub(super) hanging: BTreeSet<String>,
-    /// Long work on these fileservers is refused.
-    pub(super) refusing: BTreeMap<String, RefusalCode>,
-    /// Copies made on these fileservers come out with other references: something was pushed meanwhile.
+    /// Fileservers that reject long-running operations, with the error code.
+    pub(super) rejecting: BTreeMap<String, RpcErrorCode>,
+    /// Fileservers on which transfers end with different refs, simulating a concurrent push.
     pub(super) stale: BTreeSet<String>,
-    /// What stands beside copies, where a test says it: names of repositories.
+    /// Repository names stored next to replicas, if a test sets them.
     pub(super) names: BTreeMap<(String, RepositoryId), String>,
-    /// The highest repair epoch seen of each repository.
+    /// Highest repair epoch seen for each repository.
     pub(super) epochs: BTreeMap<RepositoryId, i64>,
-    /// Calls, as `fs-1 resync`.
+    /// Log of calls, such as `fs-1 resync`.
     pub(super) calls: Vec<String>,
-    /// What each copy that was set aside has, by its path.
+    /// Checksum of each quarantined replica, by fileserver and path.
     pub(super) quarantined: BTreeMap<(String, String), Option<Checksum>>,
-    /// Calls that wait until they are let go, as `fs-1 quarantine`; `true`: what they ask for is done before.
+    /// Calls that block until released, such as `fs-1 quarantine`. If `true`, the call takes effect
+    /// before it blocks.
     pub(super) frozen: BTreeMap<String, bool>,
 }
 
 #[derive(Clone)]
-struct Agent {
-    disks: Arc<Mutex<Disks>>,
-    /// Long calls that are open now.
+struct FakeAgent {
+    disks: Arc<Mutex<FakeAgentState>>,
+    /// Number of long-running calls in progress.
     open: Arc<AtomicUsize>,
 }
 
-/// A fleet with one repository at version 1, its definitive checksum `sum(1)`.
-pub(super) struct Fleet {
-    pub(super) scratch: Scratch,
+/// A fleet with one repository at version 1, whose authoritative checksum is `sum(1)`.
+pub(super) struct WorkerTestFleet {
+    pub(super) scratch: ScratchDatabase,
     pub(super) repository: Repository,
-    pub(super) disks: Arc<Mutex<Disks>>,
+    pub(super) disks: Arc<Mutex<FakeAgentState>>,
     pub(super) ids: Vec<FileserverId>,
-    pub(super) holds: Arc<AtomicBool>,
-    repairs: Repairs,
+    pub(super) still_violated: Arc<AtomicBool>,
+    repairs: RepairSet,
     open: Arc<AtomicUsize>,
     running: JoinSet<()>,
-    apart: Option<tokio::runtime::Runtime>,
+    separate_runtime: Option<tokio::runtime::Runtime>,
 }
 
-struct Held(Arc<AtomicBool>);
+struct FixedRecheck(Arc<AtomicBool>);
 
-/// A recheck that panics: a fault in the worker itself.
-pub(super) struct Faulty;
+/// A recheck that panics, simulating a bug in the worker.
+pub(super) struct PanickingRecheck;
 
-impl Recheck for Faulty {
-    fn holds<'a>(&'a self, _: &'a str, _: &'a Subject) -> BoxFuture<'a, Option<bool>> {
+impl Recheck for PanickingRecheck {
+    fn is_still_violated<'a>(&'a self, _: &'a str, _: &'a Subject) -> BoxFuture<'a, Option<bool>> {
         async { panic!("a fault") }.boxed()
     }
 }
 
-impl Recheck for Held {
-    fn holds<'a>(&'a self, _: &'a str, _: &'a Subject) -> BoxFuture<'a, Option<bool>> {
+impl Recheck for FixedRecheck {
+    fn is_still_violated<'a>(&'a self, _: &'a str, _: &'a Subject) -> BoxFuture<'a, Option<bool>> {
         let holds = self.0.load(Ordering::SeqCst);
         async move { Some(holds) }.boxed()
     }
 }
 
-fn enrolment() -> Enrolment {
+fn credentials() -> Credentials {
     let base64 = base64::engine::general_purpose::STANDARD;
     let key = ed25519_dalek::SigningKey::from_bytes(&SECRET);
     let public_key = base64.encode(key.verifying_key().to_bytes());
-    let part = Part { id: "w".into(), name: "w".into(), role: Role::Worker, public_key };
+    let component = Component { id: "w".into(), name: "w".into(), role: Role::Worker, public_key };
     let (fleet, secret_key) = ("fleet".into(), base64.encode(SECRET));
-    Enrolment { fleet, part, secret_key, parts: vec![], checksum_key: None }
+    Credentials { fleet, component, secret_key, components: vec![], checksum_key: None }
 }
 
-/// So many fileservers `fs-1`, `fs-2` …, the first `copies` of them with a whole copy.
-pub(super) async fn fleet(scratch: Scratch, many: u8, copies: usize) -> Fleet {
-    let (disks, open) = (Arc::new(Mutex::new(Disks::default())), Arc::new(AtomicUsize::new(0)));
+/// Creates fileservers `fs-1`, `fs-2` and so on. The first `replica_count` of them store a healthy
+/// replica.
+pub(super) async fn fleet(scratch: ScratchDatabase, fileserver_count: u8, replica_count: usize) -> WorkerTestFleet {
+    let (disks, open) = (Arc::new(Mutex::new(FakeAgentState::default())), Arc::new(AtomicUsize::new(0)));
     let (mut running, mut ids) = (JoinSet::new(), Vec::new());
-    for number in 1..=many {
+    for number in 1..=fileserver_count {
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
-        let agent = Agent { disks: Arc::clone(&disks), open: Arc::clone(&open) };
+        let agent = FakeAgent { disks: Arc::clone(&disks), open: Arc::clone(&open) };
         let router = Router::new()
-            .route("/v1/contents", get(damage::contents))
+            .route("/v1/contents", get(corruption::contents))
             .route("/v1/repositories/{id}/epochs", get(epochs))
-            .route("/v1/repositories/{id}/{what}", post(away::answer).put(away::identify))
+            .route("/v1/repositories/{id}/{what}", post(faults::handle_freezable).put(faults::identify))
             .with_state(agent);
         running.spawn(async move { axum::serve(listener, router).await.unwrap() });
         ids.push(fileserver(scratch.database(), number, &url).await);
     }
-    let repository = repository(scratch.database(), &ids[..copies]).await;
-    for number in 1..=copies {
-        disks.lock().unwrap().copies.insert((format!("fs-{number}"), repository.id), Some(sum(1)));
+    let repository = repository(scratch.database(), &ids[..replica_count]).await;
+    for number in 1..=replica_count {
+        disks.lock().unwrap().replicas.insert((format!("fs-{number}"), repository.id), Some(sum(1)));
     }
-    let (holds, repairs) = (Arc::new(AtomicBool::new(true)), Repairs::default());
-    Fleet { scratch, repository, disks, ids, holds, repairs, open, running, apart: None }
+    let (holds, repairs) = (Arc::new(AtomicBool::new(true)), RepairSet::default());
+    WorkerTestFleet { scratch, repository, disks, ids, still_violated: holds, repairs, open, running, separate_runtime: None }
 }
 
 async fn fileserver(db: &Database, number: u8, url: &str) -> FileserverId {
     let name = format!("fs-{number}");
     let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let part = Part { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
-    let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &part).await.unwrap();
-    fileservers::record_verdicts(db, &[verdict(id, Health::Online)]).await.unwrap();
+    let component = Component { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
+    let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &component).await.unwrap();
+    fileservers::record_assessments(db, &[verdict(id, Health::Online)]).await.unwrap();
     id
 }
 
-pub(super) fn verdict(id: FileserverId, health: Health) -> fileservers::Verdict {
-    fileservers::Verdict { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None }
+pub(super) fn verdict(id: FileserverId, health: Health) -> fileservers::HealthAssessment {
+    fileservers::HealthAssessment { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None }
 }
 
 async fn repository(db: &Database, on: &[FileserverId]) -> Repository {
@@ -161,7 +164,7 @@ async fn repository(db: &Database, on: &[FileserverId]) -> Repository {
     repositories::finish_import(db, import.id, &sum(1), &holders).await.unwrap()
 }
 
-impl Fleet {
+impl WorkerTestFleet {
     pub(super) fn db(&self) -> &Database {
         self.scratch.database()
     }
@@ -176,8 +179,8 @@ impl Fleet {
         self.admit_plan("a-goal", subject, plan).await;
     }
 
-    /// The same, about any subject.
-    pub(super) async fn admit_about(
+    /// Opens a finding for the given subject and admits an attempt for it.
+    pub(super) async fn admit_for(
         &self,
         subject: Subject,
         step: Step,
@@ -202,16 +205,16 @@ impl Fleet {
     }
 
     pub(super) async fn admit_plan(&self, goal: &str, subject: Subject, plan: Plan) {
-        let finding = self.open(goal, subject, plan.step.as_str()).await;
+        let finding = self.open_finding(goal, subject, plan.step.as_str()).await;
         assert_eq!(attempts::admit(self.db(), &[(finding, plan)]).await.unwrap().len(), 1);
     }
 
-    /// Opens a finding about a key and admits an attempt for it whose program is this shell script.
-    pub(super) async fn tell(&mut self, script: &str, deadline_ms: i64) {
+    /// Opens a finding for a key and admits an exec attempt that runs `script`.
+    pub(super) async fn admit_exec(&mut self, script: &str, deadline_ms: i64) {
         let mut repair = repair(Step::Exec);
         repair.exec = ["/bin/sh", "-c", script].map(str::to_owned).to_vec();
         self.repairs.by_name.insert(repair.name.clone(), Arc::new(repair));
-        let finding = self.open("a-key-goal", Subject::Key("backup".into()), "tell").await;
+        let finding = self.open_finding("a-key-goal", Subject::Key("backup".into()), "tell").await;
         let plan = Plan {
             step: Step::Exec,
             repository_id: None,
@@ -226,57 +229,57 @@ impl Fleet {
         assert_eq!(attempts::admit(self.db(), &[(finding, plan)]).await.unwrap().len(), 1);
     }
 
-    /// Opens a finding, which is ready.
-    pub(super) async fn open(&self, goal: &str, subject: Subject, repair: &str) -> Finding {
-        let into = MergeInto {
+    /// Opens a finding in the ready state.
+    pub(super) async fn open_finding(&self, goal: &str, subject: Subject, repair: &str) -> Finding {
+        let into = MergeParams {
             goal: goal.into(),
             digest: "d".into(),
             subject: subject.kind(),
             repair: Some(repair.into()),
-            last_copies: false,
+            last_replicas: false,
             began_at: self.db().now().await.unwrap(),
             lag_ms: 0,
             backoff_ms: vec![0],
             stuck_after: 9,
-            in_a_row: 1,
-            brake: None,
-            removes: false,
-            most: 500_000,
+            required_evaluations: 1,
+            breaker: None,
+            removes_replicas: false,
+            max_findings: 500_000,
         };
         let evidence = serde_json::json!({ "size": 7 });
-        let row = Exception {
+        let row = Violation {
             subject: subject.clone(),
             priority: 100,
             reason: Some("it is late".into()),
-            hints: Hints::default(),
+            hints: PlanHints::default(),
             evidence: evidence.as_object().unwrap().clone(),
         };
-        let mut merge = Merge::begin(self.db(), into).await.unwrap();
+        let mut merge = FindingMerge::begin(self.db(), into).await.unwrap();
         merge.add(&[row]).await.unwrap();
         merge.finish(1).await.unwrap();
-        let lane = subject.fileserver().map_or(Lane::Common, Lane::Fileserver);
-        let ready = findings::lane_head(self.db(), lane, 50, 0).await.unwrap();
+        let lane = subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver);
+        let ready = findings::class_head(self.db(), lane, 50, 0).await.unwrap();
         ready.into_iter().find(|finding| finding.goal == goal).unwrap()
     }
 
-    pub(super) fn worker(&self, settings: Settings) -> Worker {
+    pub(super) fn worker(&self, settings: WorkerSettings) -> Worker {
         Worker {
             name: "w".into(),
             settings,
             database: self.db().clone(),
-            agents: Agents::new(&enrolment()).unwrap(),
+            agents: AgentClient::new(&credentials()).unwrap(),
             repairs: Arc::new(self.repairs.clone()).into(),
-            programs: Programs::new(true),
-            recheck: Arc::new(Held(Arc::clone(&self.holds))),
-            reminders: Reminders::in_process(),
-            nudge: crate::queue::Nudge::new(),
+            programs: ProgramRunner::new(true),
+            recheck: Arc::new(FixedRecheck(Arc::clone(&self.still_violated))),
+            notifications: AttemptNotifier::in_process(),
+            trigger: crate::queue::ReconcileTrigger::new(),
             metrics: LoopMetrics::default(),
-            chance: Arc::new(Chance::new(1)),
+            rng: Arc::new(Rng::new(1)),
         }
     }
 
-    /// Runs a worker; it ends with the token.
-    pub(super) fn work(&mut self, settings: Settings) -> CancellationToken {
+    /// Spawns a worker and returns the token that stops it.
+    pub(super) fn spawn_worker(&mut self, settings: WorkerSettings) -> CancellationToken {
         self.start(self.worker(settings))
     }
 
@@ -287,20 +290,20 @@ impl Fleet {
         stop
     }
 
-    /// Works until nothing is left, and tells how the last attempt ended, and its words.
-    pub(super) async fn end(&mut self) -> (String, String) {
+    /// Runs a worker until no attempt is live. Returns the last attempt's outcome and message.
+    pub(super) async fn run_until_idle(&mut self) -> (String, String) {
         let stop = CancellationToken::new();
         let mut working = JoinSet::new();
-        working.spawn(self.worker(quick()).run(stop.clone()));
-        self.until_none_lives().await;
+        working.spawn(self.worker(fast_settings()).run(stop.clone()));
+        self.wait_until_idle().await;
         stop.cancel();
-        // A claim that is still on its way would take what the test admits next, and raise its epoch.
+        // An in-flight claim could take the next attempt that the test admits, and raise its epoch.
         working.join_all().await;
-        self.history().await
+        self.last_result().await
     }
 
-    pub(super) async fn until_none_lives(&self) {
-        soon(async || attempts::live(self.db()).await.unwrap().is_empty().then_some(())).await;
+    pub(super) async fn wait_until_idle(&self) {
+        eventually(async || attempts::live(self.db()).await.unwrap().is_empty().then_some(())).await;
     }
 
     pub(super) async fn replica(&self, number: usize) -> Option<Replica> {
@@ -308,142 +311,142 @@ impl Fleet {
         all.into_iter().find(|replica| replica.fileserver_id == self.ids[number - 1])
     }
 
-    /// The replica on a fileserver, as a subject.
-    pub(super) fn of(&self, number: usize) -> Subject {
+    /// Returns the subject for the replica on a fileserver.
+    pub(super) fn replica_subject(&self, number: usize) -> Subject {
         Subject::Replica(self.repository.id, self.ids[number - 1])
     }
 
-    pub(super) fn put(&self, number: usize, checksum: Option<Checksum>) {
+    pub(super) fn set_checksum(&self, number: usize, checksum: Option<Checksum>) {
         let key = (format!("fs-{number}"), self.repository.id);
-        self.disks.lock().unwrap().copies.insert(key, checksum);
+        self.disks.lock().unwrap().replicas.insert(key, checksum);
     }
 
     pub(super) fn calls(&self) -> Vec<String> {
         self.disks.lock().unwrap().calls.clone()
     }
 
-    pub(super) async fn until_open(&self, long_calls: usize) {
-        soon(async || (self.open.load(Ordering::SeqCst) == long_calls).then_some(())).await;
+    pub(super) async fn wait_for_open_calls(&self, long_calls: usize) {
+        eventually(async || (self.open.load(Ordering::SeqCst) == long_calls).then_some(())).await;
     }
 }
 
-/// Waits for what comes about.
-pub(super) async fn soon<T>(mut look: impl AsyncFnMut() -> Option<T>) -> T {
+/// Polls until `poll` returns a value. Panics after 90 seconds.
+pub(super) async fn eventually<T>(mut poll: impl AsyncFnMut() -> Option<T>) -> T {
     let found = async {
         loop {
-            if let Some(found) = look().await {
+            if let Some(found) = poll().await {
                 return found;
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     };
-    tokio::time::timeout(Duration::from_secs(90), found).await.expect("it comes about")
+    tokio::time::timeout(Duration::from_secs(90), found).await.expect("timed out waiting for the condition")
 }
 
-/// Settings under which nothing waits long.
-pub(super) fn quick() -> Settings {
-    Settings {
+/// Returns settings with short intervals.
+pub(super) fn fast_settings() -> WorkerSettings {
+    WorkerSettings {
         concurrency: 2,
-        sweep: Duration::from_millis(20),
-        renew: Duration::from_millis(50),
-        grace: Duration::from_millis(100),
-        away: Duration::from_millis(10),
-        ..Settings::default()
+        poll_interval: Duration::from_millis(20),
+        renew_interval: Duration::from_millis(50),
+        shutdown_grace: Duration::from_millis(100),
+        unavailable_backoff: Duration::from_millis(10),
+        ..WorkerSettings::default()
     }
 }
 
-/// The generation of each agent's inventory.
+/// Inventory generation of every fake agent.
 pub(super) const GENERATION: i64 = 5;
 
-async fn epochs(State(agent): State<Agent>, Path(id): Path<i64>) -> axum::Json<EpochsAnswer> {
+async fn epochs(State(agent): State<FakeAgent>, Path(id): Path<i64>) -> axum::Json<EpochsResponse> {
     let repair = agent.disks.lock().unwrap().epochs.get(&RepositoryId(id)).copied().unwrap_or_default();
-    axum::Json(EpochsAnswer { repair, push: 0 })
+    axum::Json(EpochsResponse { repair, push: 0 })
 }
 
-/// Every call on a repository.
-async fn act(
-    State(agent): State<Agent>,
-    Path((id, what)): Path<(i64, String)>,
+/// Handles all repository RPCs.
+async fn handle_rpc(
+    State(agent): State<FakeAgent>,
+    Path((id, operation)): Path<(i64, String)>,
     headers: HeaderMap,
     body: Bytes,
 ) -> Response {
     let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
-    let grant = Grant::open(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
-    let (id, here) = (RepositoryId(id), grant.destination.name.clone());
+    let grant = Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap();
+    let (id, fileserver_name) = (RepositoryId(id), grant.destination.name.clone());
     let mut disks = agent.disks.lock().unwrap();
-    disks.calls.push(format!("{here} {what}"));
+    disks.calls.push(format!("{fileserver_name} {operation}"));
     if let Some(epoch) = grant.epoch {
         let highest = disks.epochs.entry(id).or_default();
         if epoch < *highest {
-            return refuse(RefusalCode::OldEpoch);
+            return reject(RpcErrorCode::StaleEpoch);
         }
         *highest = epoch;
     }
-    if disks.hanging.contains(&here) && what != "checksum" {
+    if disks.hanging.contains(&fileserver_name) && operation != "checksum" {
         return hang(&agent);
     }
-    if let Some(code) = disks.refusing.get(&here).filter(|_| what != "checksum") {
-        return refuse(*code);
+    if let Some(code) = disks.rejecting.get(&fileserver_name).filter(|_| operation != "checksum") {
+        return reject(*code);
     }
-    if what == "resync" && disks.failing_fetches > 0 {
+    if operation == "resync" && disks.failing_fetches > 0 {
         if serde_json::from_slice::<serde_json::Value>(&body).unwrap()["rebuild"] == false {
             disks.failing_fetches -= 1;
-            return refuse(RefusalCode::SourceFailed);
+            return reject(RpcErrorCode::SourceFailed);
         }
         disks.failing_fetches = 0;
-        disks.calls.push(format!("{here} rebuild"));
+        disks.calls.push(format!("{fileserver_name} rebuild"));
     }
-    let place = (here, id);
-    match what.as_str() {
-        "checksum" => match disks.copies.get(&place) {
-            None => refuse(RefusalCode::NotFound),
-            Some(None) => refuse(RefusalCode::Damaged),
+    let replica_key = (fileserver_name, id);
+    match operation.as_str() {
+        "checksum" => match disks.replicas.get(&replica_key) {
+            None => reject(RpcErrorCode::NotFound),
+            Some(None) => reject(RpcErrorCode::Corrupt),
             Some(Some(checksum)) => {
-                axum::Json(ChecksumAnswer { checksum: *checksum, references: 1, journal_version: 1 })
+                axum::Json(ChecksumResponse { checksum: *checksum, refs: 1, journal_version: 1 })
                     .into_response()
             }
         },
-        "verify" | "scrub" => line(&damage::seen(&disks, &place, what == "scrub")),
+        "verify" | "scrub" => done_response(&corruption::verify_response(&disks, &replica_key, operation == "scrub")),
         "repack" => {
-            line(&RepackAnswer { bytes: 40, packs: 1, loose: 0, indexed: true, message: "packed".to_owned() })
+            done_response(&RepackResponse { bytes: 40, packs: 1, loose: 0, indexed: true, message: "packed".to_owned() })
         }
-        "quarantine" => away::set_aside(&mut disks, &place),
-        "purge" => away::purge(&mut disks, &place, &body),
-        "replicate" if disks.copies.contains_key(&place) => refuse(RefusalCode::Exists),
+        "quarantine" => faults::quarantine(&mut disks, &replica_key),
+        "purge" => faults::purge(&mut disks, &replica_key, &body),
+        "replicate" if disks.replicas.contains_key(&replica_key) => reject(RpcErrorCode::Exists),
         _ => {
             let source = grant.source.map(|source| (source.name, id));
-            let Some(Some(checksum)) = source.and_then(|source| disks.copies.get(&source).copied()) else {
-                return refuse(RefusalCode::SourceFailed);
+            let Some(Some(checksum)) = source.and_then(|source| disks.replicas.get(&source).copied()) else {
+                return reject(RpcErrorCode::SourceFailed);
             };
-            let checksum = if disks.stale.contains(&place.0) { sum(9) } else { checksum };
-            let rebuilt = disks.copies.insert(place, Some(checksum)).is_none();
-            let (moved, bytes, generation, message) = (70, 80, GENERATION, what.clone());
-            line(&CopyAnswer { checksum, moved, bytes, references_changed: 1, rebuilt, generation, message })
+            let checksum = if disks.stale.contains(&replica_key.0) { sum(9) } else { checksum };
+            let rebuilt = disks.replicas.insert(replica_key, Some(checksum)).is_none();
+            let (moved, bytes, generation, message) = (70, 80, GENERATION, operation.clone());
+            done_response(&CopyResponse { checksum, moved, bytes, refs_changed: 1, rebuilt, generation, message })
         }
     }
 }
 
-fn refuse(code: RefusalCode) -> Response {
-    (StatusCode::CONFLICT, axum::Json(Refusal::new(code, format!("refused: {code}")))).into_response()
+fn reject(code: RpcErrorCode) -> Response {
+    (StatusCode::CONFLICT, axum::Json(RpcError::new(code, format!("refused: {code}")))).into_response()
 }
 
-fn line<T: serde::Serialize + Clone>(done: &T) -> Response {
-    format!("{}\n", serde_json::to_string(&Line::Done(done.clone())).unwrap()).into_response()
+fn done_response<T: serde::Serialize + Clone>(done: &T) -> Response {
+    format!("{}\n", serde_json::to_string(&StreamMessage::Done(done.clone())).unwrap()).into_response()
 }
 
-/// Counts the call as open until its caller hangs up.
-struct Open(Arc<AtomicUsize>);
+/// Counts a call as in progress until the caller disconnects.
+struct OpenCallGuard(Arc<AtomicUsize>);
 
-impl Drop for Open {
+impl Drop for OpenCallGuard {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::SeqCst);
     }
 }
 
-fn hang(agent: &Agent) -> Response {
+fn hang(agent: &FakeAgent) -> Response {
     agent.open.fetch_add(1, Ordering::SeqCst);
-    let open = Open(Arc::clone(&agent.open));
-    let progress = Line::<()>::Progress(Progress { phase: "copying packs".into(), bytes: 1, total: 2 });
+    let open = OpenCallGuard(Arc::clone(&agent.open));
+    let progress = StreamMessage::<()>::Progress(OperationProgress { phase: "copying packs".into(), bytes: 1, total: 2 });
     let text = format!("{}\n", serde_json::to_string(&progress).unwrap());
     let lines = futures::stream::unfold(open, move |open| {
         let text = text.clone();

@@ -1,9 +1,10 @@
-//! People with git: they push, force, delete, list, fetch and clone through any router, and remember what they were told.
+//! Simulated Git clients. They push, force-push, delete, list, fetch and clone through random
+//! routers and record the results.
 
 use super::disks::{self, QUORUM};
-use super::ledger::{Ended, Link, Register, Seen, Value};
-use crate::support::chance::Chance;
-use crate::support::source::{git, git_passes};
+use super::ledger::{PushOutcome, ChainUpdate, Register, ObservedRead, RefValue};
+use crate::support::rng::TestRng;
+use crate::support::source::{git, git_succeeds};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
@@ -11,62 +12,63 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
-/// References of its own that each client has in each repository.
-const OWN: usize = 3;
-pub const SHARED: &str = "refs/heads/shared";
+/// Number of private refs per client and repository.
+const PRIVATE_REFS: usize = 3;
+pub const SHARED_REF: &str = "refs/heads/shared";
 
-/// Names, and the commits that they name.
-type References = BTreeMap<String, String>;
+/// Maps ref names to commit IDs.
+type RefMap = BTreeMap<String, String>;
 
-/// What all clients share.
-pub struct Common {
-    /// For each router, where its repositories are: `{}` stands for the name.
+/// State shared by all clients.
+pub struct SharedState {
+    /// URL template for each router; `{}` is replaced by the repository name.
     pub routers: Vec<String>,
     pub repositories: usize,
-    /// Of all agents.
+    /// Storage roots of all agents.
     pub roots: Vec<PathBuf>,
-    /// Repositories whose references the test itself damaged: what is read there is no promise until they are whole again.
-    pub damaged: Vec<AtomicBool>,
-    /// Whether routers may go by old rows.
+    /// Per repository, whether the test has corrupted it. Reads are not checked until it is
+    /// repaired.
+    pub corrupted: Vec<AtomicBool>,
+    /// Whether routers may use stale cached routes.
     pub stale_reads: bool,
-    pub chains: Vec<Mutex<Vec<Link>>>,
-    /// What was read of each chain.
-    pub seen: Vec<Mutex<Vec<Seen>>>,
-    pub wrong: Mutex<Vec<String>>,
+    pub chains: Vec<Mutex<Vec<ChainUpdate>>>,
+    /// Observed values of each repository's shared ref.
+    pub observed: Vec<Mutex<Vec<ObservedRead>>>,
+    pub violations: Mutex<Vec<String>>,
     pub acknowledged: AtomicU64,
-    pub refused: AtomicU64,
+    pub rejected: AtomicU64,
     pub unknown: AtomicU64,
     pub reads: AtomicU64,
     pub failed_reads: AtomicU64,
-    pub over: AtomicBool,
+    pub stopped: AtomicBool,
 }
 
-impl Common {
+impl SharedState {
     pub fn new(routers: Vec<String>, roots: Vec<PathBuf>, repositories: usize, stale_reads: bool) -> Self {
         Self {
             routers,
             repositories,
             roots,
-            damaged: (0..repositories).map(|_| false.into()).collect(),
+            corrupted: (0..repositories).map(|_| false.into()).collect(),
             stale_reads,
             chains: (0..repositories).map(|_| Mutex::default()).collect(),
-            seen: (0..repositories).map(|_| Mutex::default()).collect(),
-            wrong: Mutex::default(),
+            observed: (0..repositories).map(|_| Mutex::default()).collect(),
+            violations: Mutex::default(),
             acknowledged: 0.into(),
-            refused: 0.into(),
+            rejected: 0.into(),
             unknown: 0.into(),
             reads: 0.into(),
             failed_reads: 0.into(),
-            over: false.into(),
+            stopped: false.into(),
         }
     }
 
-    /// Says at once what must not be, and keeps it; what each look finds again counts once.
-    pub fn tell(&self, what: String) {
-        let mut wrong = self.wrong.lock().expect("no panic while held");
-        if !wrong.contains(&what) {
-            eprintln!("WRONG: {what}");
-            wrong.push(what);
+    /// Records and immediately prints an invariant violation, ignoring duplicates.
+    pub fn report_violation(&self, message: String) {
+        let mut violations = self.violations.lock().expect("mutex poisoned");
+        if !violations.contains(&message) {
+            eprintln!("VIOLATION: {message}");
+            violations.push(message);
         }
     }
 
@@ -74,40 +76,40 @@ impl Common {
         self.routers[router].replace("{}", &format!("r{repository}"))
     }
 
-    fn is_damaged(&self, repository: usize) -> bool {
-        self.damaged[repository].load(Ordering::SeqCst)
+    fn is_corrupted(&self, repository: usize) -> bool {
+        self.corrupted[repository].load(Ordering::SeqCst)
     }
 
-    /// What was acknowledged a moment ago is on the disks of a quorum, whatever any part says.
-    fn hold_disks(&self, repository: usize, reference: &str, possible: &BTreeSet<Value>) {
-        let few = || {
-            let values = disks::values(&self.roots, repository, reference);
+    /// Checks directly on disk that a quorum of replicas has a just-acknowledged update.
+    fn assert_on_quorum(&self, repository: usize, reference: &str, possible: &BTreeSet<RefValue>) {
+        let below_quorum = || {
+            let values = disks::ref_values(&self.roots, repository, reference);
             let have = values.iter().filter(|value| possible.contains(*value)).count();
             (have < QUORUM).then_some(values)
         };
-        // Copies come and go while one looks.
-        let values = few().and_then(|_| few());
-        if let Some(values) = values.filter(|_| !self.is_damaged(repository)) {
-            self.tell(format!(
-                "r{repository} {reference} was acknowledged, and disks have {values:?}; possible: {possible:?}"
+        // Check twice, because replicas can be added or removed during the scan.
+        let values = below_quorum().and_then(|_| below_quorum());
+        if let Some(values) = values.filter(|_| !self.is_corrupted(repository)) {
+            self.report_violation(format!(
+                "r{repository} {reference} was acknowledged, but disks have {values:?}; allowed: {possible:?}"
             ));
         }
     }
 }
 
-/// One person.
+/// One simulated user.
 pub struct Client<'a> {
-    common: &'a Common,
+    state: &'a SharedState,
     number: usize,
     store: PathBuf,
     tree: String,
-    made: u64,
-    chance: Chance,
-    /// By repository and reference.
+    commit_count: u64,
+    rng: TestRng,
+    /// Expected state of each private ref, keyed by repository and ref name.
     pub registers: BTreeMap<(usize, String), Register>,
 }
 
-fn client(store: &Path, arguments: &[&str], seconds: &str) -> Output {
+fn run_git(store: &Path, arguments: &[&str], seconds: &str) -> Output {
     let output = Command::new("timeout")
         .args(["-s", "KILL", seconds, "git"])
         .args(arguments)
@@ -117,43 +119,43 @@ fn client(store: &Path, arguments: &[&str], seconds: &str) -> Output {
         .env("GIT_TERMINAL_PROMPT", "0")
         .stdin(Stdio::null())
         .output()
-        .expect("git runs");
-    // Whoever asks a router that is gone without a pause takes the machine from those who could push.
+        .expect("run git");
+    // Back off, so that retries against a dead router do not starve other clients of CPU.
     if !output.status.success() {
         std::thread::sleep(Duration::from_millis(200));
     }
     output
 }
 
-/// What git's report says of one reference: its exit status alone says nothing.
-fn ended(output: &Output, reference: &str) -> Ended {
-    let said = String::from_utf8_lossy(&output.stdout);
-    let line = said.lines().find(|line| line.contains(&format!(":{reference}\t")));
+/// Parses the result for one ref from the push report. The exit status alone is not sufficient.
+fn parse_outcome(output: &Output, reference: &str) -> PushOutcome {
+    let stdout = String::from_utf8_lossy(&output.stdout);
+    let line = stdout.lines().find(|line| line.contains(&format!(":{reference}\t")));
     match line {
-        Some(line) if !line.starts_with('!') && output.status.success() => Ended::Acknowledged,
+        Some(line) if !line.starts_with('!') && output.status.success() => PushOutcome::Acknowledged,
         Some(line) if line.starts_with('!') && line.contains("rejected]") && !line.contains("not known") => {
-            Ended::Refused
+            PushOutcome::Rejected
         }
-        _ => Ended::Unknown,
+        _ => PushOutcome::Unknown,
     }
 }
 
 impl<'a> Client<'a> {
-    pub fn new(common: &'a Common, number: usize, place: &Path, seed: u64) -> Self {
-        let store = place.join(format!("client-{number}"));
-        std::fs::create_dir_all(&store).expect("a directory");
+    pub fn new(state: &'a SharedState, number: usize, directory: &Path, seed: u64) -> Self {
+        let store = directory.join(format!("client-{number}"));
+        std::fs::create_dir_all(&store).expect("create directory");
         git(&store, &["init", "-q", "--bare"]);
         let tree = git(&store, &["hash-object", "-t", "tree", "-w", "/dev/null"]);
-        let chance = Chance::new(seed.wrapping_add(1 + number as u64));
-        Self { common, number, store, tree, made: 0, chance, registers: BTreeMap::new() }
+        let rng = TestRng::new(seed.wrapping_add(1 + number as u64));
+        Self { state, number, store, tree, commit_count: 0, rng, registers: BTreeMap::new() }
     }
 
-    /// Goes on until told to stop.
+    /// Runs random operations until stopped.
     pub fn run(&mut self) {
-        while !self.common.over.load(Ordering::SeqCst) {
-            let repository = self.chance.index(self.common.repositories);
-            match self.chance.below(100) {
-                0..=69 => self.push_own(repository),
+        while !self.state.stopped.load(Ordering::SeqCst) {
+            let repository = self.rng.index(self.state.repositories);
+            match self.rng.below(100) {
+                0..=69 => self.push_private(repository),
                 70..=84 => self.push_shared(repository),
                 85..=92 => drop(self.read(repository)),
                 93..=96 => drop(self.fetch(repository)),
@@ -162,144 +164,144 @@ impl<'a> Client<'a> {
         }
     }
 
-    /// A commit that nobody has seen, at times with something to carry.
+    /// Creates a unique commit, sometimes with new file content.
     fn commit(&mut self, parent: Option<&str>) -> String {
-        self.made += 1;
-        if self.made % 10 == 1 {
-            let noise: String = (0..self.chance.below(4_000))
-                .map(|_| char::from(b'!' + u8::try_from(self.chance.below(90)).unwrap_or_default()))
+        self.commit_count += 1;
+        if self.commit_count % 10 == 1 {
+            let noise: String = (0..self.rng.below(4_000))
+                .map(|_| char::from(b'!' + u8::try_from(self.rng.below(90)).unwrap_or_default()))
                 .collect();
             std::fs::write(self.store.join("noise"), noise).expect("written");
             let blob = git(&self.store, &["hash-object", "-w", "noise"]);
             std::fs::write(self.store.join("tree"), format!("100644 blob {blob}\tnoise\n")).expect("written");
-            let file = std::fs::File::open(self.store.join("tree")).expect("a file");
+            let file = std::fs::File::open(self.store.join("tree")).expect("open file");
             let output =
                 Command::new("git").arg("mktree").current_dir(&self.store).stdin(file).output().expect("git");
             String::from_utf8_lossy(&output.stdout).trim().clone_into(&mut self.tree);
         }
-        let message = format!("{} {}", self.number, self.made);
+        let message = format!("{} {}", self.number, self.commit_count);
         let mut arguments = vec!["commit-tree", "-m", &message];
         arguments.extend(parent.iter().flat_map(|parent| ["-p", parent]));
         arguments.push(&self.tree);
         git(&self.store, &arguments)
     }
 
-    fn push(&mut self, repository: usize, reference: &str, change: (&Value, &Value)) -> (Ended, usize) {
-        let router = self.chance.index(self.common.routers.len());
+    fn push(&mut self, repository: usize, reference: &str, change: (&RefValue, &RefValue)) -> (PushOutcome, usize) {
+        let router = self.rng.index(self.state.routers.len());
         let lease = format!("--force-with-lease={reference}:{}", change.0.as_deref().unwrap_or_default());
         let refspec = format!("{}:{reference}", change.1.as_deref().unwrap_or_default());
-        // Now and then somebody closes the lid.
-        let patience = if self.chance.below(100) < 2 { "0.2" } else { "60" };
-        let url = self.common.url(router, repository);
-        let output = client(&self.store, &["push", "--porcelain", &lease, &url, &refspec], patience);
-        let ended = ended(&output, reference);
-        let count = match ended {
-            Ended::Acknowledged => &self.common.acknowledged,
-            Ended::Refused => &self.common.refused,
-            Ended::Unknown => &self.common.unknown,
+        // Occasionally simulate a client that disconnects mid-push.
+        let timeout = if self.rng.below(100) < 2 { "0.2" } else { "60" };
+        let url = self.state.url(router, repository);
+        let output = run_git(&self.store, &["push", "--porcelain", &lease, &url, &refspec], timeout);
+        let outcome = parse_outcome(&output, reference);
+        let count = match outcome {
+            PushOutcome::Acknowledged => &self.state.acknowledged,
+            PushOutcome::Rejected => &self.state.rejected,
+            PushOutcome::Unknown => &self.state.unknown,
         };
         count.fetch_add(1, Ordering::Relaxed);
-        (ended, router)
+        (outcome, router)
     }
 
-    fn push_own(&mut self, repository: usize) {
-        let reference = format!("refs/heads/c{}/b{}", self.number, self.chance.index(OWN));
+    fn push_private(&mut self, repository: usize) {
+        let reference = format!("refs/heads/c{}/b{}", self.number, self.rng.index(PRIVATE_REFS));
         let key = (repository, reference.clone());
-        let possible = self.registers.entry(key.clone()).or_default().possible();
+        let possible = self.registers.entry(key.clone()).or_default().allowed_values();
         let old = if possible.len() == 1 {
             possible.into_iter().next().expect("one")
         } else {
-            let Some(seen) = self.read(repository) else { return };
-            seen.get(&reference).cloned()
+            let Some(observed) = self.read(repository) else { return };
+            observed.get(&reference).cloned()
         };
-        let new = match (&old, self.chance.below(100)) {
+        let new = match (&old, self.rng.below(100)) {
             (Some(_), 0..=14) => None,
             (Some(_), 15..=34) | (None, _) => Some(self.commit(None)),
             (Some(tip), _) => Some(self.commit(Some(tip))),
         };
-        let (ended, router) = self.push(repository, &reference, (&old, &new));
+        let (outcome, router) = self.push(repository, &reference, (&old, &new));
         let register = self.registers.entry(key).or_default();
-        register.ends(ended, (old, new), router);
-        if ended == Ended::Acknowledged {
-            self.common.hold_disks(repository, &reference, &register.possible());
+        register.record(outcome, (old, new), router);
+        if outcome == PushOutcome::Acknowledged {
+            self.state.assert_on_quorum(repository, &reference, &register.allowed_values());
         }
     }
 
     fn push_shared(&mut self, repository: usize) {
-        let Some(seen) = self.read(repository) else { return };
-        let old = seen.get(SHARED).cloned();
+        let Some(observed) = self.read(repository) else { return };
+        let old = observed.get(SHARED_REF).cloned();
         let new = self.commit(None);
-        let began = Instant::now();
-        let (how, router) = self.push(repository, SHARED, (&old, &Some(new.clone())));
-        let link = Link { old, new, began, ended: Instant::now(), how, router };
-        self.common.chains[repository].lock().expect("no panic while held").push(link);
+        let started = Instant::now();
+        let (outcome, router) = self.push(repository, SHARED_REF, (&old, &Some(new.clone())));
+        let link = ChainUpdate { old, new, started, finished: Instant::now(), outcome, router };
+        self.state.chains[repository].lock().expect("mutex poisoned").push(link);
     }
 
-    /// Lists what a router shows.
-    fn read(&mut self, repository: usize) -> Option<References> {
-        self.look(repository, |store, url| client(store, &["ls-remote", "-q", url], "60"))
+    /// Lists refs through a random router.
+    fn read(&mut self, repository: usize) -> Option<RefMap> {
+        self.read_and_check(repository, |store, url| run_git(store, &["ls-remote", "-q", url], "60"))
     }
 
-    /// Brings a mirror of its own up to date. Git takes no reference whose objects did not all come.
-    fn fetch(&mut self, repository: usize) -> Option<References> {
+    /// Updates a local mirror. Git only updates a ref after receiving all its objects.
+    fn fetch(&mut self, repository: usize) -> Option<RefMap> {
         let mirror = self.store.join(format!("mirror-{repository}"));
         if !mirror.exists() {
             git(&self.store, &["init", "-q", "--bare", mirror.to_str().expect("text")]);
         }
-        self.look(repository, |_, url| {
+        self.read_and_check(repository, |_, url| {
             let fetch = ["fetch", "-q", "--prune", "--no-auto-maintenance", url, "+refs/*:refs/*"];
-            let fetched = client(&mirror, &fetch, "60");
+            let fetched = run_git(&mirror, &fetch, "60");
             let list = ["for-each-ref", "--format=%(objectname)\t%(refname)"];
-            if fetched.status.success() { client(&mirror, &list, "60") } else { fetched }
+            if fetched.status.success() { run_git(&mirror, &list, "60") } else { fetched }
         })
     }
 
-    /// Asks any router for references, and holds them against what is known.
-    fn look(&mut self, repository: usize, ask: impl Fn(&Path, &str) -> Output) -> Option<References> {
-        let router = self.chance.index(self.common.routers.len());
-        let (damaged, began) = (self.common.is_damaged(repository), Instant::now());
-        let output = ask(&self.store, &self.common.url(router, repository));
-        self.common.reads.fetch_add(1, Ordering::Relaxed);
+    /// Reads refs through a random router and checks them against the ledger.
+    fn read_and_check(&mut self, repository: usize, list_refs: impl Fn(&Path, &str) -> Output) -> Option<RefMap> {
+        let router = self.rng.index(self.state.routers.len());
+        let (corrupted, started) = (self.state.is_corrupted(repository), Instant::now());
+        let output = list_refs(&self.store, &self.state.url(router, repository));
+        self.state.reads.fetch_add(1, Ordering::Relaxed);
         if !output.status.success() {
-            self.common.failed_reads.fetch_add(1, Ordering::Relaxed);
+            self.state.failed_reads.fetch_add(1, Ordering::Relaxed);
             return None;
         }
         let text = String::from_utf8_lossy(&output.stdout).into_owned();
-        let seen = text.lines().filter_map(|line| line.split_once('\t'));
-        let seen: References = seen.map(|(value, name)| (name.to_owned(), value.to_owned())).collect();
-        if !damaged && !self.common.is_damaged(repository) {
-            self.hold(repository, router, &seen);
-            let shared = Seen { value: seen.get(SHARED).cloned(), began, router };
-            self.common.seen[repository].lock().expect("no panic while held").push(shared);
+        let observed = text.lines().filter_map(|line| line.split_once('\t'));
+        let observed: RefMap = observed.map(|(value, name)| (name.to_owned(), value.to_owned())).collect();
+        if !corrupted && !self.state.is_corrupted(repository) {
+            self.check_private_refs(repository, router, &observed);
+            let shared = ObservedRead { value: observed.get(SHARED_REF).cloned(), started, router };
+            self.state.observed[repository].lock().expect("mutex poisoned").push(shared);
         }
-        Some(seen)
+        Some(observed)
     }
 
-    fn hold(&self, repository: usize, router: usize, seen: &References) {
+    fn check_private_refs(&self, repository: usize, router: usize, observed: &RefMap) {
         for ((_, reference), register) in
             self.registers.range((repository, String::new())..(repository + 1, String::new()))
         {
-            let stale = self.common.stale_reads;
-            let possible = if stale { register.possible_at(router) } else { register.possible() };
-            let value = seen.get(reference).cloned();
+            let stale = self.state.stale_reads;
+            let possible = if stale { register.allowed_values_at(router) } else { register.allowed_values() };
+            let value = observed.get(reference).cloned();
             if !possible.contains(&value) {
-                self.common.tell(format!(
-                    "r{repository} {reference} is read as {value:?} through router {router}; possible: {possible:?}; {register:?}"
+                self.state.report_violation(format!(
+                    "r{repository} {reference} was read as {value:?} through router {router}; allowed: {possible:?}; {register:?}"
                 ));
             }
         }
     }
 
     fn clone(&mut self, repository: usize) {
-        let router = self.chance.index(self.common.routers.len());
-        let url = self.common.url(router, repository);
-        let output = client(&self.store, &["clone", "-q", "--bare", &url, "clone"], "60");
-        self.common.reads.fetch_add(1, Ordering::Relaxed);
+        let router = self.rng.index(self.state.routers.len());
+        let url = self.state.url(router, repository);
+        let output = run_git(&self.store, &["clone", "-q", "--bare", &url, "clone"], "60");
+        self.state.reads.fetch_add(1, Ordering::Relaxed);
         let clone = self.store.join("clone");
         if !output.status.success() {
-            self.common.failed_reads.fetch_add(1, Ordering::Relaxed);
-        } else if !git_passes(&clone, &["fsck", "--full"]) {
-            self.common.tell(format!("a clone of r{repository} through router {router} is damaged"));
+            self.state.failed_reads.fetch_add(1, Ordering::Relaxed);
+        } else if !git_succeeds(&clone, &["fsck", "--full"]) {
+            self.state.report_violation(format!("clone of r{repository} through router {router} is corrupt"));
         }
         let _ = std::fs::remove_dir_all(clone);
     }

@@ -1,34 +1,35 @@
-//! What goes wrong: a program of faults drawn from a seed, each begun here and undone here.
+//! Generates a seeded schedule of faults, and injects and reverts them.
 //!
-//! A run draws first which kinds there are at all: rare pairs meet more often so than where everything happens at once.
-//! Whatever a seed says, one fileserver's disk is damaged at a time, and nothing that is not whole: nobody could repair more.
+//! Each run first selects a subset of fault kinds, which makes rare combinations more likely.
+//! Regardless of the seed, only one fileserver's disk is corrupted at a time, and only for healthy
+//! repositories, because more could be unrecoverable.
 
-use super::damage;
-use super::network::{Link, Network, hobble, lose};
-use super::parts::{AGENTS, DATABASE, FIRST_AGENT, Fleet, PARTS, PROXIED, SHARED, older};
-use crate::support::chance::Chance;
+use super::corruption;
+use super::network::{Link, Network, throttle, drop_packets};
+use super::components::{AGENTS, DATABASE, FIRST_AGENT, ChaosFleet, COMPONENTS, PROXIED, SHARED_SERVICES, older_binary};
+use crate::support::rng::TestRng;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Kind {
+pub enum FaultKind {
     Kill,
-    /// Asked to end, and started again when it has: an upgrade.
+    /// Graceful shutdown followed by a start, as in an upgrade.
     Restart,
     Stop,
-    Cut,
-    Lossy,
+    Partition,
+    PacketLoss,
     Delay,
-    Hobble,
+    Throttle,
     FullDisk,
-    CopyRemoved,
+    ReplicaRemoved,
     RootRemoved,
     BitFlipped,
-    ReferencesLost,
+    RefsLost,
     StaleLocks,
-    Clock,
+    ClockSkew,
     RedisFlushed,
     RedisFull,
     RedisKilled,
@@ -36,217 +37,219 @@ pub enum Kind {
     DatabaseReadOnly,
     DatabaseHangs,
     GoalBroken,
-    Older,
+    OlderVersion,
 }
 
-const ALL: [Kind; 22] = [
-    Kind::Kill,
-    Kind::Restart,
-    Kind::Stop,
-    Kind::Cut,
-    Kind::Lossy,
-    Kind::Delay,
-    Kind::Hobble,
-    Kind::FullDisk,
-    Kind::CopyRemoved,
-    Kind::RootRemoved,
-    Kind::BitFlipped,
-    Kind::ReferencesLost,
-    Kind::StaleLocks,
-    Kind::Clock,
-    Kind::RedisFlushed,
-    Kind::RedisFull,
-    Kind::RedisKilled,
-    Kind::DatabaseRestarted,
-    Kind::DatabaseReadOnly,
-    Kind::DatabaseHangs,
-    Kind::GoalBroken,
-    Kind::Older,
+const ALL_KINDS: [FaultKind; 22] = [
+    FaultKind::Kill,
+    FaultKind::Restart,
+    FaultKind::Stop,
+    FaultKind::Partition,
+    FaultKind::PacketLoss,
+    FaultKind::Delay,
+    FaultKind::Throttle,
+    FaultKind::FullDisk,
+    FaultKind::ReplicaRemoved,
+    FaultKind::RootRemoved,
+    FaultKind::BitFlipped,
+    FaultKind::RefsLost,
+    FaultKind::StaleLocks,
+    FaultKind::ClockSkew,
+    FaultKind::RedisFlushed,
+    FaultKind::RedisFull,
+    FaultKind::RedisKilled,
+    FaultKind::DatabaseRestarted,
+    FaultKind::DatabaseReadOnly,
+    FaultKind::DatabaseHangs,
+    FaultKind::GoalBroken,
+    FaultKind::OlderVersion,
 ];
 
-/// Faults from a seed alone: whatever the fleet does, the same follow each other.
-pub struct Program {
-    chance: Chance,
-    pub kinds: Vec<Kind>,
-    /// Drawn too, and not to be had here.
-    pub lacking: Vec<Kind>,
+/// A fault sequence that depends only on the seed, not on how the fleet behaves.
+pub struct FaultSchedule {
+    rng: TestRng,
+    pub kinds: Vec<FaultKind>,
+    /// Kinds that were selected but are unavailable on this machine.
+    pub unavailable: Vec<FaultKind>,
 }
 
-/// The next fault: what, on whom (a number that each kind reads its own way), after how long, and for how long.
+/// One scheduled fault: its kind, a random target selector that each kind interprets, its delay and
+/// its duration.
 #[derive(Debug, Clone, Copy)]
-pub struct Step {
-    pub kind: Kind,
-    pub whom: u64,
-    pub after: Duration,
-    pub lasts: Duration,
+pub struct ScheduledFault {
+    pub kind: FaultKind,
+    pub target: u64,
+    pub delay: Duration,
+    pub duration: Duration,
 }
 
-impl Program {
-    /// Draws which kinds there are: each in two runs of three, or all of them.
-    pub fn draw(seed: u64, all: bool, possible: impl Fn(Kind) -> bool) -> Self {
-        let mut chance = Chance::new(seed);
-        let drawn: Vec<Kind> = ALL.into_iter().filter(|_| chance.below(100) < 66 || all).collect();
-        let (mut kinds, lacking): (Vec<Kind>, Vec<Kind>) =
-            drawn.into_iter().partition(|kind| possible(*kind));
+impl FaultSchedule {
+    /// Selects each fault kind with probability 2/3, or every kind if `all` is set.
+    pub fn generate(seed: u64, all: bool, is_supported: impl Fn(FaultKind) -> bool) -> Self {
+        let mut rng = TestRng::new(seed);
+        let drawn: Vec<FaultKind> = ALL_KINDS.into_iter().filter(|_| rng.below(100) < 66 || all).collect();
+        let (mut kinds, unavailable): (Vec<FaultKind>, Vec<FaultKind>) =
+            drawn.into_iter().partition(|kind| is_supported(*kind));
         if kinds.is_empty() {
-            kinds.push(Kind::Kill);
+            kinds.push(FaultKind::Kill);
         }
-        Self { chance, kinds, lacking }
+        Self { rng, kinds, unavailable }
     }
 
-    pub fn next(&mut self) -> Step {
-        // Parts fail more often than disks and databases.
-        let frequent = [Kind::Kill, Kind::Stop, Kind::Cut];
-        let mut kind = self.kinds[self.chance.index(self.kinds.len())];
-        if self.chance.below(100) < 25 {
-            let wished = frequent[self.chance.index(frequent.len())];
-            kind = if self.kinds.contains(&wished) { wished } else { kind };
+    pub fn next(&mut self) -> ScheduledFault {
+        // Components fail more often than disks and databases.
+        let frequent = [FaultKind::Kill, FaultKind::Stop, FaultKind::Partition];
+        let mut kind = self.kinds[self.rng.index(self.kinds.len())];
+        if self.rng.below(100) < 25 {
+            let preferred = frequent[self.rng.index(frequent.len())];
+            kind = if self.kinds.contains(&preferred) { preferred } else { kind };
         }
-        let whom = self.chance.below(1 << 40);
-        let after = Duration::from_millis(500 + self.chance.below(4_500));
-        let longest = 1 << self.chance.below(5);
-        let lasts = Duration::from_millis(300 + self.chance.below(longest) * 1_200);
-        Step { kind, whom, after, lasts }
+        let target = self.rng.below(1 << 40);
+        let delay = Duration::from_millis(500 + self.rng.below(4_500));
+        let max_units = 1 << self.rng.below(5);
+        let duration = Duration::from_millis(300 + self.rng.below(max_units) * 1_200);
+        ScheduledFault { kind, target, delay, duration }
     }
 }
 
-/// What ends a fault: true when it has ended, else it is asked again.
-type Undo = Box<dyn FnMut(&mut Fleet) -> bool>;
+/// Reverts a fault. Called repeatedly until it returns true.
+type Undo = Box<dyn FnMut(&mut ChaosFleet) -> bool>;
 
-struct Running {
+struct ActiveFault {
     until: Instant,
-    place: Option<usize>,
+    node: Option<usize>,
     undo: Undo,
 }
 
-/// Faults that are under way.
+/// Tracks active faults.
 #[derive(Default)]
-pub struct Faults {
-    running: Vec<Running>,
-    pub begun: BTreeMap<Kind, usize>,
-    /// Of kinds that were not yet: those that could not be when it was their turn.
-    waiting: Vec<Step>,
+pub struct FaultInjector {
+    running: Vec<ActiveFault>,
+    pub injected: BTreeMap<FaultKind, usize>,
+    /// Faults that could not start when scheduled and whose kind has not occurred yet.
+    waiting: Vec<ScheduledFault>,
 }
 
-impl Faults {
+impl FaultInjector {
     pub fn count(&self) -> usize {
-        self.begun.values().sum()
+        self.injected.values().sum()
     }
 
-    /// Ends those whose time is over, or all.
-    pub fn end(&mut self, fleet: &mut Fleet, all: bool) {
-        for mut one in std::mem::take(&mut self.running) {
-            if (!all && one.until > Instant::now()) || !(one.undo)(fleet) {
-                self.running.push(one);
+    /// Reverts expired faults, or every fault if `all` is set.
+    pub fn revert(&mut self, fleet: &mut ChaosFleet, all: bool) {
+        for mut fault in std::mem::take(&mut self.running) {
+            if (!all && fault.until > Instant::now()) || !(fault.undo)(fleet) {
+                self.running.push(fault);
             }
         }
-        self.tell(fleet);
+        self.mark_faulty_nodes(fleet);
     }
 
-    /// Says where something is wrong.
-    fn tell(&self, fleet: &mut Fleet) {
-        fleet.troubled = self.running.iter().filter_map(|one| one.place).collect();
+    /// Updates the fleet's set of faulty nodes.
+    fn mark_faulty_nodes(&self, fleet: &mut ChaosFleet) {
+        fleet.faulty_nodes = self.running.iter().filter_map(|fault| fault.node).collect();
     }
 
     pub fn is_empty(&self) -> bool {
         self.running.is_empty()
     }
 
-    fn is_busy(&self, place: usize) -> bool {
-        self.running.iter().any(|one| one.place == Some(place))
+    fn is_busy(&self, node: usize) -> bool {
+        self.running.iter().any(|fault| fault.node == Some(node))
     }
 
-    /// Begins one, where it may be now. The first of each kind waits until it may: some need a fleet that is well.
-    pub fn begin(&mut self, fleet: &mut Fleet, damage: &mut damage::Damage, step: Step) {
+    /// Injects a fault if possible. The first fault of each kind is retried until it starts,
+    /// because some need a healthy fleet.
+    pub fn inject(&mut self, fleet: &mut ChaosFleet, corruption: &mut corruption::CorruptionTracker, step: ScheduledFault) {
         let waiting = std::mem::take(&mut self.waiting);
         for step in waiting.into_iter().chain([step]) {
-            let is_first = !self.begun.contains_key(&step.kind);
-            if !self.begins(fleet, damage, step)
+            let is_first = !self.injected.contains_key(&step.kind);
+            if !self.try_inject(fleet, corruption, step)
                 && is_first
-                && !self.waiting.iter().any(|one| one.kind == step.kind)
+                && !self.waiting.iter().any(|fault| fault.kind == step.kind)
             {
                 self.waiting.push(step);
             }
         }
     }
 
-    fn begins(&mut self, fleet: &mut Fleet, damage: &mut damage::Damage, step: Step) -> bool {
-        let begun = match step.kind {
-            Kind::Kill
-            | Kind::Restart
-            | Kind::Stop
-            | Kind::Cut
-            | Kind::Lossy
-            | Kind::Delay
-            | Kind::Hobble
-            | Kind::FullDisk
-            | Kind::Clock
-            | Kind::Older => self.on_part(fleet, step),
-            Kind::CopyRemoved | Kind::BitFlipped | Kind::ReferencesLost | Kind::StaleLocks => {
-                damage.of_a_copy(fleet, step).then(|| (None, done()))
+    fn try_inject(&mut self, fleet: &mut ChaosFleet, corruption: &mut corruption::CorruptionTracker, step: ScheduledFault) -> bool {
+        let injected = match step.kind {
+            FaultKind::Kill
+            | FaultKind::Restart
+            | FaultKind::Stop
+            | FaultKind::Partition
+            | FaultKind::PacketLoss
+            | FaultKind::Delay
+            | FaultKind::Throttle
+            | FaultKind::FullDisk
+            | FaultKind::ClockSkew
+            | FaultKind::OlderVersion => self.inject_on_component(fleet, step),
+            FaultKind::ReplicaRemoved | FaultKind::BitFlipped | FaultKind::RefsLost | FaultKind::StaleLocks => {
+                corruption.corrupt_replica(fleet, step).then(|| (None, no_undo()))
             }
-            Kind::RootRemoved => {
-                let n = index(step.whom, AGENTS);
-                let place = FIRST_AGENT + n;
+            FaultKind::RootRemoved => {
+                let n = index(step.target, AGENTS);
+                let node = FIRST_AGENT + n;
                 let free =
-                    !self.running.iter().any(|one| one.place.is_some_and(|place| place >= FIRST_AGENT));
-                (free && damage.of_a_root(fleet, n + 1)).then(|| (Some(place), accept_empty(n + 1)))
+                    !self.running.iter().any(|fault| fault.node.is_some_and(|node| node >= FIRST_AGENT));
+                (free && corruption.wipe_root(fleet, n + 1)).then(|| (Some(node), accept_empty(n + 1)))
             }
-            // What all share: one thing at a time.
+            // Shared services get one fault at a time.
             kind => {
-                let databases = [Kind::DatabaseRestarted, Kind::DatabaseReadOnly, Kind::DatabaseHangs];
-                let place = if databases.contains(&kind) { DATABASE } else { SHARED };
-                let free = !self.is_busy(place);
-                free.then(|| shared(fleet, step)).flatten().map(|undo| (Some(place), undo))
+                let databases = [FaultKind::DatabaseRestarted, FaultKind::DatabaseReadOnly, FaultKind::DatabaseHangs];
+                let node = if databases.contains(&kind) { DATABASE } else { SHARED_SERVICES };
+                let free = !self.is_busy(node);
+                free.then(|| inject_on_shared(fleet, step)).flatten().map(|undo| (Some(node), undo))
             }
         };
-        let Some((place, undo)) = begun else { return false };
-        let lasts = step.lasts.max(noticed_after(step.kind));
-        let whom = place.map_or("a copy", |place| name(fleet, place));
-        let pushes = damage.common.acknowledged.load(Ordering::Relaxed);
+        let Some((node, undo)) = injected else { return false };
+        let duration = step.duration.max(min_duration(step.kind));
+        let target = node.map_or("a replica", |node| name(fleet, node));
+        let pushes = corruption.state.acknowledged.load(Ordering::Relaxed);
         eprintln!(
-            "fault: {:?} of {whom} for {lasts:?}, at {}, after {pushes} pushes",
+            "fault: {:?} on {target} for {duration:?}, at {}, after {pushes} pushes",
             step.kind,
             trued::clock::now()
         );
-        *self.begun.entry(step.kind).or_default() += 1;
-        self.running.push(Running { until: Instant::now() + lasts, place, undo });
-        self.tell(fleet);
+        *self.injected.entry(step.kind).or_default() += 1;
+        self.running.push(ActiveFault { until: Instant::now() + duration, node, undo });
+        self.mark_faulty_nodes(fleet);
         true
     }
 
-    fn on_part(&self, fleet: &mut Fleet, step: Step) -> Option<(Option<usize>, Undo)> {
-        let place = match step.kind {
-            Kind::FullDisk => FIRST_AGENT + index(step.whom, AGENTS),
-            Kind::Delay => PROXIED[index(step.whom, PROXIED.len())],
-            _ => index(step.whom, PARTS),
+    fn inject_on_component(&self, fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<(Option<usize>, Undo)> {
+        let node = match step.kind {
+            FaultKind::FullDisk => FIRST_AGENT + index(step.target, AGENTS),
+            FaultKind::Delay => PROXIED[index(step.target, PROXIED.len())],
+            _ => index(step.target, COMPONENTS),
         };
-        let away =
-            self.running.iter().filter(|one| one.place.is_some_and(|at| (FIRST_AGENT..PARTS).contains(&at)));
-        if self.is_busy(place) || (place >= FIRST_AGENT && away.count() >= 2) {
+        let faulty_agents =
+            self.running.iter().filter(|fault| fault.node.is_some_and(|at| (FIRST_AGENT..COMPONENTS).contains(&at)));
+        if self.is_busy(node) || (node >= FIRST_AGENT && faulty_agents.count() >= 2) {
             return None;
         }
         let undo: Undo = match step.kind {
-            Kind::Kill => {
-                fleet.kill(place);
+            FaultKind::Kill => {
+                fleet.kill(node);
                 Box::new(move |fleet| {
-                    fleet.begin(place);
+                    fleet.start_component(node);
                     true
                 })
             }
-            Kind::Restart => {
-                let mut ending = fleet.ask_to_end(place);
-                Box::new(move |fleet| fleet.begin_after(place, &mut ending))
+            FaultKind::Restart => {
+                let mut stopping = fleet.terminate(node);
+                Box::new(move |fleet| fleet.restart_if_exited(node, &mut stopping))
             }
-            Kind::Stop => {
-                fleet.process(place).signal("STOP");
+            FaultKind::Stop => {
+                fleet.process(node).signal("STOP");
                 Box::new(move |fleet| {
-                    fleet.process(place).signal("CONT");
+                    fleet.process(node).signal("CONT");
                     true
                 })
             }
-            Kind::Cut => {
-                let links = links(fleet, place, step.whom >> 20);
+            FaultKind::Partition => {
+                let links = links(fleet, node, step.target >> 20);
                 for link in &links {
                     Network::cut(link, true);
                 }
@@ -257,169 +260,170 @@ impl Faults {
                     true
                 })
             }
-            Kind::Lossy => {
-                // Never to everybody: cutting takes time, too.
-                let dice = step.whom >> 20;
-                let links = links(fleet, place, dice / 3 * 3 + 1 + dice % 2);
-                let over = Arc::new(AtomicBool::new(false));
-                let mut losing = Some(lose(links, &over));
+            FaultKind::PacketLoss => {
+                // Never select all peers, because cutting each link takes time.
+                let random = step.target >> 20;
+                let links = links(fleet, node, random / 3 * 3 + 1 + random % 2);
+                let stop = Arc::new(AtomicBool::new(false));
+                let mut losing = Some(drop_packets(links, &stop));
                 Box::new(move |_| {
-                    over.store(true, Ordering::Relaxed);
+                    stop.store(true, Ordering::Relaxed);
                     losing.take().is_none_or(|thread| thread.join().is_ok())
                 })
             }
-            Kind::Delay => {
-                fleet.proxies[&place].delay([20, 200, 2_000][index(step.whom >> 20, 3)]);
+            FaultKind::Delay => {
+                fleet.proxies[&node].delay([20, 200, 2_000][index(step.target >> 20, 3)]);
                 Box::new(move |fleet| {
-                    fleet.proxies[&place].delay(0);
+                    fleet.proxies[&node].delay(0);
                     true
                 })
             }
-            Kind::Older => {
-                fleet.kill(place);
-                fleet.begin_older(place);
+            FaultKind::OlderVersion => {
+                fleet.kill(node);
+                fleet.start_older(node);
                 Box::new(move |fleet| {
-                    fleet.kill(place);
-                    fleet.begin(place);
+                    fleet.kill(node);
+                    fleet.start_component(node);
                     true
                 })
             }
-            Kind::Hobble => {
-                let over = Arc::new(AtomicBool::new(false));
-                hobble(fleet.process(place), &over);
+            FaultKind::Throttle => {
+                let stop = Arc::new(AtomicBool::new(false));
+                throttle(fleet.process(node), &stop);
                 Box::new(move |_| {
-                    over.store(true, Ordering::Relaxed);
+                    stop.store(true, Ordering::Relaxed);
                     std::thread::sleep(Duration::from_millis(250));
                     true
                 })
             }
-            Kind::FullDisk => {
-                let file = fleet.disk(place - FIRST_AGENT + 1).join("fill");
-                damage::fill(&file);
+            FaultKind::FullDisk => {
+                let file = fleet.disk(node - FIRST_AGENT + 1).join("fill");
+                corruption::fill_disk(&file);
                 Box::new(move |_| std::fs::remove_file(&file).is_ok())
             }
             _ => {
-                let clock = fleet.directory.join(format!("{}.clock", fleet.name(place)));
-                let jump = ["+3600", "-3600", "+86400", "-40", "+40"][index(step.whom >> 20, 5)];
+                let clock = fleet.directory.join(format!("{}.clock", fleet.name(node)));
+                let jump = ["+3600", "-3600", "+86400", "-40", "+40"][index(step.target >> 20, 5)];
                 std::fs::write(&clock, jump).expect("written");
                 Box::new(move |_| std::fs::write(&clock, "+0").is_ok())
             }
         };
-        Some((Some(place), undo))
+        Some((Some(node), undo))
     }
 }
 
-/// What is over before anybody looks is no fault: clocks are read anew each second, goals every other.
-fn noticed_after(kind: Kind) -> Duration {
+/// Minimum duration for a fault to be noticed. Clocks are reloaded every second and goals every two
+/// seconds.
+fn min_duration(kind: FaultKind) -> Duration {
     match kind {
-        Kind::Clock | Kind::GoalBroken => Duration::from_secs(3),
+        FaultKind::ClockSkew | FaultKind::GoalBroken => Duration::from_secs(3),
         _ => Duration::ZERO,
     }
 }
 
-fn done() -> Undo {
+fn no_undo() -> Undo {
     Box::new(|_| true)
 }
 
-fn name(fleet: &Fleet, place: usize) -> &str {
-    if place < PARTS { fleet.name(place) } else { "all" }
+fn name(fleet: &ChaosFleet, node: usize) -> &str {
+    if node < COMPONENTS { fleet.name(node) } else { "all" }
 }
 
 pub fn index(number: u64, length: usize) -> usize {
     usize::try_from(number % length as u64).expect("small")
 }
 
-/// A part and another one, or the databases, or everybody; both ways or one.
-fn links(fleet: &Fleet, place: usize, dice: u64) -> Vec<Link> {
-    let here = fleet.network.address(place);
+/// Selects links from a node to one peer, the databases or everything, in one or both directions.
+fn links(fleet: &ChaosFleet, node: usize, random: u64) -> Vec<Link> {
+    let here = fleet.network.address(node);
     let out = |other: Option<usize>| {
         let to = other.map_or(fleet.network.hub().to_owned(), |other| fleet.network.address(other));
-        Link { from: Some(place), to }
+        Link { from: Some(node), to }
     };
     let back = |other: Option<usize>| Link { from: other, to: here.clone() };
-    let others: Vec<Option<usize>> = match dice % 3 {
-        0 => std::iter::once(None).chain((0..PARTS).filter(|other| *other != place).map(Some)).collect(),
+    let others: Vec<Option<usize>> = match random % 3 {
+        0 => std::iter::once(None).chain((0..COMPONENTS).filter(|other| *other != node).map(Some)).collect(),
         1 => vec![None],
-        _ => vec![Some((place + 1 + index(dice >> 8, PARTS - 1)) % PARTS)],
+        _ => vec![Some((node + 1 + index(random >> 8, COMPONENTS - 1)) % COMPONENTS)],
     };
-    match (dice >> 4) % 4 {
+    match (random >> 4) % 4 {
         0 => others.into_iter().map(out).collect(),
         1 => others.into_iter().map(back).collect(),
         _ => others.iter().copied().map(out).chain(others.iter().copied().map(back)).collect(),
     }
 }
 
-/// An operator says that the new disk is right, as soon as somebody asks.
+/// Confirms the disk replacement as an operator would, retrying until the command succeeds.
 fn accept_empty(n: usize) -> Undo {
     let name = format!("fs-{n}");
     Box::new(move |fleet| {
-        let asked = fleet.run(&["fileserver", "accept-empty", &name, "--yes", "--reason", "a new disk"]);
-        asked.status.success()
+        let output = fleet.run(&["fileserver", "accept-empty", &name, "--yes", "--reason", "a new disk"]);
+        output.status.success()
     })
 }
 
-/// Faults of databases and files.
-fn shared(fleet: &mut Fleet, step: Step) -> Option<Undo> {
-    let read_only = |fleet: &Fleet, change: &str| {
-        fleet.postgres.ask("postgres", &format!("ALTER SYSTEM {change}"));
-        fleet.postgres.ask("postgres", "SELECT pg_reload_conf()");
+/// Injects a fault in a database or goal file.
+fn inject_on_shared(fleet: &mut ChaosFleet, step: ScheduledFault) -> Option<Undo> {
+    let read_only = |fleet: &ChaosFleet, change: &str| {
+        fleet.postgres.query("postgres", &format!("ALTER SYSTEM {change}"));
+        fleet.postgres.query("postgres", "SELECT pg_reload_conf()");
     };
     Some(match step.kind {
-        Kind::RedisFlushed => {
-            fleet.redis.ask("FLUSHALL");
-            done()
+        FaultKind::RedisFlushed => {
+            fleet.redis.send("FLUSHALL");
+            no_undo()
         }
-        Kind::RedisFull => {
-            fleet.redis.ask("CONFIG SET maxmemory 1");
-            Box::new(|fleet| fleet.redis.ask("CONFIG SET maxmemory 0").is_some())
+        FaultKind::RedisFull => {
+            fleet.redis.send("CONFIG SET maxmemory 1");
+            Box::new(|fleet| fleet.redis.send("CONFIG SET maxmemory 0").is_some())
         }
-        Kind::RedisKilled => {
+        FaultKind::RedisKilled => {
             fleet.redis.kill();
             Box::new(|fleet| {
                 fleet.redis.start();
                 true
             })
         }
-        Kind::DatabaseRestarted => {
+        FaultKind::DatabaseRestarted => {
             fleet.postgres.stop();
             Box::new(|fleet| {
-                fleet.postgres.again();
+                fleet.postgres.launch();
                 true
             })
         }
-        Kind::DatabaseReadOnly => {
+        FaultKind::DatabaseReadOnly => {
             read_only(fleet, "SET default_transaction_read_only = on");
             Box::new(move |fleet| {
                 read_only(fleet, "RESET default_transaction_read_only");
                 true
             })
         }
-        Kind::DatabaseHangs => {
+        FaultKind::DatabaseHangs => {
             fleet.postgres.pause(true);
             Box::new(|fleet| {
                 fleet.postgres.pause(false);
                 true
             })
         }
-        _ => edit(fleet, step.whom)?,
+        _ => break_goal(fleet, step.target)?,
     })
 }
 
-/// Somebody edits a goal, and not well.
-fn edit(fleet: &Fleet, whom: u64) -> Option<Undo> {
+/// Makes a bad edit to a goal file.
+fn break_goal(fleet: &ChaosFleet, target: u64) -> Option<Undo> {
     let goals = fleet.directory.join("goals");
-    let name = ["replicas-match", "replicas-suffice", "replicas-verified", "writes-settle"][index(whom, 4)];
+    let name = ["replicas-match", "replicas-suffice", "replicas-verified", "writes-settle"][index(target, 4)];
     let file = goals.join(format!("{name}.sql"));
-    let good = std::fs::read_to_string(&file).ok()?;
-    match (whom >> 8) % 4 {
-        0 => std::fs::write(&file, &good[..good.len() / 2]).ok()?,
+    let original = std::fs::read_to_string(&file).ok()?;
+    match (target >> 8) % 4 {
+        0 => std::fs::write(&file, &original[..original.len() / 2]).ok()?,
         1 => std::fs::remove_file(&file).ok()?,
         2 => std::fs::write(&file, "<<<<<<< ours\n").ok()?,
         _ => {
-            let header: Vec<&str> = good.lines().take_while(|line| line.starts_with("--")).collect();
+            let header: Vec<&str> = original.lines().take_while(|line| line.starts_with("--")).collect();
             let header: Vec<&str> =
                 header.into_iter().filter(|line| !line.starts_with("-- recheck")).collect();
-            let all = if good.contains("-- subject:    replica\n") {
+            let all = if original.contains("-- subject:    replica\n") {
                 "SELECT repository_id, fileserver_id, 500 AS priority, 'all' AS reason FROM replicas;"
             } else {
                 "SELECT id AS repository_id, 500 AS priority, 'all' AS reason FROM repositories;"
@@ -427,15 +431,15 @@ fn edit(fleet: &Fleet, whom: u64) -> Option<Undo> {
             std::fs::write(&file, format!("{}\n{all}\n", header.join("\n"))).ok()?;
         }
     }
-    Some(Box::new(move |_| std::fs::write(&file, &good).is_ok()))
+    Some(Box::new(move |_| std::fs::write(&file, &original).is_ok()))
 }
 
-/// Whether a kind can be had on this machine.
-pub fn possible(kind: Kind, is_apart: bool, has_clocks: bool) -> bool {
+/// Whether this machine supports a fault kind.
+pub fn is_supported(kind: FaultKind, is_isolated: bool, has_faketime: bool) -> bool {
     match kind {
-        Kind::Cut | Kind::Lossy | Kind::FullDisk => is_apart,
-        Kind::Older => older().is_some(),
-        Kind::Clock => has_clocks,
+        FaultKind::Partition | FaultKind::PacketLoss | FaultKind::FullDisk => is_isolated,
+        FaultKind::OlderVersion => older_binary().is_some(),
+        FaultKind::ClockSkew => has_faketime,
         _ => true,
     }
 }

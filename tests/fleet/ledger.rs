@@ -1,61 +1,65 @@
-//! What clients know: every change that was acknowledged, refused, or left open, and which answers that allows.
+//! Records every acknowledged, rejected and in-doubt update, and derives which read results are
+//! valid.
 //!
-//! A reference that one client alone writes is a register: after an acknowledged change nothing older may be read. A
-//! reference that all write is a chain: each acknowledged change builds on the one before it, and time runs along it.
+//! A single-writer ref is a register: after an acknowledged update, no older value may be read. A
+//! multi-writer ref is a chain: each acknowledged update builds on the previous one, in real-time
+//! order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
 
-/// What a reference names: a commit, or nothing.
-pub type Value = Option<String>;
+/// A ref's commit ID, or `None` if the ref does not exist.
+pub type RefValue = Option<String>;
 
-/// How a push ended, in the words of git's report.
+/// Result of a push according to Git's report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Ended {
+pub enum PushOutcome {
     Acknowledged,
-    Refused,
-    /// No report, or one that says so: it stands or it does not.
+    Rejected,
+    /// There was no report, or it said the outcome is unknown. The push may have been committed.
     Unknown,
 }
 
-/// A reference with one writer.
+/// A ref with a single writer.
 #[derive(Debug, Default)]
 pub struct Register {
-    /// Every acknowledged value in order, with the router that said so.
-    acknowledged: Vec<(Value, usize)>,
-    /// Changes of which nobody knows: from, to.
-    open: Vec<(Value, Value)>,
+    /// Acknowledged values in order, each with the acknowledging router.
+    acknowledged: Vec<(RefValue, usize)>,
+    /// Updates with an unknown outcome, as (old, new).
+    in_doubt: Vec<(RefValue, RefValue)>,
 }
 
 impl Register {
-    pub fn ends(&mut self, ended: Ended, change: (Value, Value), router: usize) {
-        match ended {
-            Ended::Acknowledged => self.acknowledged.push((change.1, router)),
-            Ended::Unknown => self.open.push(change),
-            Ended::Refused => {}
+    pub fn record(&mut self, outcome: PushOutcome, change: (RefValue, RefValue), router: usize) {
+        match outcome {
+            PushOutcome::Acknowledged => self.acknowledged.push((change.1, router)),
+            PushOutcome::Unknown => self.in_doubt.push(change),
+            PushOutcome::Rejected => {}
         }
     }
 
-    /// What it may be now: the last acknowledged value, and what open changes make of it.
-    pub fn possible(&self) -> BTreeSet<Value> {
-        self.reached([self.acknowledged.last().and_then(|(value, _)| value.clone())].into())
+    /// Valid current values: the last acknowledged one, and any reachable from it through in-doubt
+    /// updates.
+    pub fn allowed_values(&self) -> BTreeSet<RefValue> {
+        self.reachable_from([self.acknowledged.last().and_then(|(value, _)| value.clone())].into())
     }
 
-    /// What a router may say that goes by old rows: nothing older than what it acknowledged itself.
-    pub fn possible_at(&self, router: usize) -> BTreeSet<Value> {
+    /// Values that a router with stale routes may return: nothing older than its own last
+    /// acknowledgement.
+    pub fn allowed_values_at(&self, router: usize) -> BTreeSet<RefValue> {
         let since = self.acknowledged.iter().rposition(|(_, by)| *by == router);
-        let mut seen: BTreeSet<Value> =
+        let mut observed: BTreeSet<RefValue> =
             self.acknowledged[since.unwrap_or(0)..].iter().map(|(value, _)| value.clone()).collect();
         if since.is_none() {
-            seen.insert(None);
+            observed.insert(None);
         }
-        self.reached(seen)
+        self.reachable_from(observed)
     }
 
-    fn reached(&self, mut from: BTreeSet<Value>) -> BTreeSet<Value> {
+    fn reachable_from(&self, mut from: BTreeSet<RefValue>) -> BTreeSet<RefValue> {
         loop {
-            let more: Vec<Value> = self
-                .open
+            let more: Vec<RefValue> = self
+                .in_doubt
                 .iter()
                 .filter(|(old, new)| from.contains(old) && !from.contains(new))
                 .map(|(_, new)| new.clone())
@@ -68,136 +72,136 @@ impl Register {
     }
 }
 
-/// One change of a reference that everybody writes.
+/// One update of a multi-writer ref.
 #[derive(Debug, Clone)]
-pub struct Link {
-    pub old: Value,
+pub struct ChainUpdate {
+    pub old: RefValue,
     pub new: String,
-    pub began: Instant,
-    pub ended: Instant,
-    pub how: Ended,
+    pub started: Instant,
+    pub finished: Instant,
+    pub outcome: PushOutcome,
     pub router: usize,
 }
 
-/// What a router showed of such a reference.
+/// One read of a multi-writer ref.
 #[derive(Debug, Clone)]
-pub struct Seen {
-    pub value: Value,
-    pub began: Instant,
+pub struct ObservedRead {
+    pub value: RefValue,
+    pub started: Instant,
     pub router: usize,
 }
 
-/// The changes that lead to a value, the first one first; and where they come from, if nobody pushed that. Every commit
-/// among them is new, so there is one way back.
-fn way_to<'a>(links: &'a [Link], last: &Value) -> (Vec<&'a Link>, Value) {
-    let by_new: BTreeMap<&str, &'a Link> = links.iter().map(|link| (link.new.as_str(), link)).collect();
-    let (mut way, mut at): (Vec<&'a Link>, Value) = (Vec::new(), last.clone());
+/// Returns the updates leading to `last`, oldest first, and the starting value if no client pushed
+/// it. Every commit is unique, so the path is unambiguous.
+fn path_to<'a>(links: &'a [ChainUpdate], last: &RefValue) -> (Vec<&'a ChainUpdate>, RefValue) {
+    let by_new: BTreeMap<&str, &'a ChainUpdate> = links.iter().map(|link| (link.new.as_str(), link)).collect();
+    let (mut path, mut at): (Vec<&'a ChainUpdate>, RefValue) = (Vec::new(), last.clone());
     while let Some(value) = &at {
-        let Some(link) = by_new.get(value.as_str()).filter(|_| way.len() < links.len()) else { break };
-        way.push(*link);
+        let Some(link) = by_new.get(value.as_str()).filter(|_| path.len() < links.len()) else { break };
+        path.push(*link);
         at.clone_from(&link.old);
     }
-    way.reverse();
-    (way, at)
+    path.reverse();
+    (path, at)
 }
 
-/// Reads that began when a push had been acknowledged, and show what was before it. Where routers may go by old rows, only
-/// what the same one acknowledged counts.
-pub fn old_reads(links: &[Link], last: &Value, seen: &[Seen], stale_reads: bool) -> Vec<String> {
-    let (way, _) = way_to(links, last);
-    let places: BTreeMap<&str, usize> =
-        way.iter().enumerate().map(|(place, link)| (link.new.as_str(), place + 1)).collect();
-    let is_old = |read: &&Seen| {
-        let newest = way.iter().rposition(|link| {
+/// Reports reads that started after a push was acknowledged but returned an earlier value. With
+/// `stale_reads`, only pushes acknowledged by the same router count.
+pub fn find_stale_reads(links: &[ChainUpdate], last: &RefValue, observed: &[ObservedRead], stale_reads: bool) -> Vec<String> {
+    let (path, _) = path_to(links, last);
+    let positions: BTreeMap<&str, usize> =
+        path.iter().enumerate().map(|(position, link)| (link.new.as_str(), position + 1)).collect();
+    let is_stale = |read: &&ObservedRead| {
+        let newest = path.iter().rposition(|link| {
             let counts = !stale_reads || link.router == read.router;
-            link.how == Ended::Acknowledged && link.ended <= read.began && counts
+            link.how == PushOutcome::Acknowledged && link.ended <= read.started && counts
         });
-        let newest = newest.map_or(0, |place| place + 1);
+        let newest = newest.map_or(0, |position| position + 1);
         match &read.value {
             None => newest > 0,
-            // What never came to stand is nobody's promise.
-            Some(value) => places.get(value.as_str()).is_some_and(|place| *place < newest),
+            // Values that are not in the final chain carry no guarantee.
+            Some(value) => positions.get(value.as_str()).is_some_and(|position| *position < newest),
         }
     };
-    seen.iter().filter(is_old).map(|read| format!("an old state was read: {read:?}")).collect()
+    observed.iter().filter(is_stale).map(|read| format!("stale read: {read:?}")).collect()
 }
 
-/// What is wrong with a chain that ends in a value; empty: nothing.
-pub fn faults_of_chain(links: &[Link], last: &Value) -> Vec<String> {
-    let (way, stranger) = way_to(links, last);
-    let mut wrong: Vec<String> =
-        stranger.iter().map(|value| format!("{value} was pushed by nobody")).collect();
-    let stands: BTreeSet<&str> = way.iter().map(|link| link.new.as_str()).collect();
-    let missing = |link: &&Link| link.how == Ended::Acknowledged && !stands.contains(link.new.as_str());
-    wrong.extend(links.iter().filter(missing).map(|link| format!("lost: {link:?}")));
-    let refused = way.iter().filter(|link| link.how == Ended::Refused);
-    wrong.extend(refused.map(|link| format!("refused, and it stands: {link:?}")));
+/// Lists the consistency violations in the chain that ends at `last`.
+pub fn check_chain(links: &[ChainUpdate], last: &RefValue) -> Vec<String> {
+    let (path, unknown_base) = path_to(links, last);
+    let mut violations: Vec<String> =
+        unknown_base.iter().map(|value| format!("no client pushed {value}")).collect();
+    let committed: BTreeSet<&str> = path.iter().map(|link| link.new.as_str()).collect();
+    let missing = |link: &&ChainUpdate| link.outcome == PushOutcome::Acknowledged && !committed.contains(link.new.as_str());
+    violations.extend(links.iter().filter(missing).map(|link| format!("lost: {link:?}")));
+    let rejected = path.iter().filter(|link| link.outcome == PushOutcome::Rejected);
+    violations.extend(rejected.map(|link| format!("refused but committed: {link:?}")));
     let mut latest: Option<Instant> = None;
-    for link in way {
-        if link.how == Ended::Acknowledged && latest.is_some_and(|began| began > link.ended) {
-            wrong.push(format!("acknowledged before the one that it builds on began: {link:?}"));
+    for link in path {
+        if link.outcome == PushOutcome::Acknowledged && latest.is_some_and(|started| started > link.finished) {
+            violations.push(format!("acknowledged before its predecessor started: {link:?}"));
         }
-        latest = latest.max(Some(link.began));
+        latest = latest.max(Some(link.started));
     }
-    wrong
+    violations
 }
 
 #[test]
-fn the_ledger_tells_lost_old_and_refused_values_from_allowed_ones() {
+fn detects_lost_reordered_and_rejected_updates() {
     let value = |name: &str| Some(name.to_owned());
     let mut register = Register::default();
-    register.ends(Ended::Acknowledged, (None, value("a")), 0);
-    register.ends(Ended::Acknowledged, (value("a"), value("b")), 1);
-    register.ends(Ended::Refused, (value("b"), value("c")), 1);
-    register.ends(Ended::Unknown, (value("b"), value("d")), 1);
-    assert_eq!(register.possible(), [value("b"), value("d")].into());
-    assert_eq!(register.possible_at(0), [value("a"), value("b"), value("d")].into());
-    assert_eq!(register.possible_at(1), register.possible());
+    register.record(PushOutcome::Acknowledged, (None, value("a")), 0);
+    register.record(PushOutcome::Acknowledged, (value("a"), value("b")), 1);
+    register.record(PushOutcome::Rejected, (value("b"), value("c")), 1);
+    register.record(PushOutcome::Unknown, (value("b"), value("d")), 1);
+    assert_eq!(register.allowed_values(), [value("b"), value("d")].into());
+    assert_eq!(register.allowed_values_at(0), [value("a"), value("b"), value("d")].into());
+    assert_eq!(register.allowed_values_at(1), register.allowed_values());
 
     let now = Instant::now();
-    let link = |old: Value, new: &str, began: u64, how: Ended| Link {
+    let link = |old: RefValue, new: &str, started: u64, outcome: PushOutcome| ChainUpdate {
         old,
         new: new.to_owned(),
-        began: now + crate::support::secs(began),
-        ended: now + crate::support::secs(began + 1),
-        how,
+        started: now + crate::support::secs(started),
+        finished: now + crate::support::secs(started + 1),
+        outcome,
         router: 0,
     };
     let (first, second) =
-        (link(None, "a", 0, Ended::Acknowledged), link(value("a"), "b", 2, Ended::Acknowledged));
-    let beside = link(value("a"), "c", 2, Ended::Acknowledged);
-    assert!(faults_of_chain(&[first.clone(), second.clone()], &value("b")).is_empty());
-    assert!(faults_of_chain(&[first.clone(), second.clone()], &value("a"))[0].starts_with("lost"));
-    assert!(faults_of_chain(&[first.clone(), second.clone(), beside], &value("b"))[0].starts_with("lost"));
-    let late = link(None, "a", 9, Ended::Acknowledged);
-    assert!(faults_of_chain(&[late, second], &value("b"))[0].starts_with("acknowledged before"));
-    let refused = link(value("a"), "b", 2, Ended::Refused);
-    assert!(faults_of_chain(&[first, refused], &value("b"))[0].starts_with("refused"));
+        (link(None, "a", 0, PushOutcome::Acknowledged), link(value("a"), "b", 2, PushOutcome::Acknowledged));
+    let concurrent = link(value("a"), "c", 2, PushOutcome::Acknowledged);
+    assert!(check_chain(&[first.clone(), second.clone()], &value("b")).is_empty());
+    assert!(check_chain(&[first.clone(), second.clone()], &value("a"))[0].starts_with("lost"));
+    assert!(check_chain(&[first.clone(), second.clone(), concurrent], &value("b"))[0].starts_with("lost"));
+    let late = link(None, "a", 9, PushOutcome::Acknowledged);
+    assert!(check_chain(&[late, second], &value("b"))[0].starts_with("acknowledged before"));
+    let rejected = link(value("a"), "b", 2, PushOutcome::Rejected);
+    assert!(check_chain(&[first, rejected], &value("b"))[0].starts_with("refused"));
 }
 
 #[test]
-fn a_read_is_old_that_shows_less_than_was_acknowledged_before_it_began() {
+fn detects_stale_reads() {
     let (value, now) = (|name: &str| Some(name.to_owned()), Instant::now());
     let at = |seconds: u64| now + crate::support::secs(seconds);
-    let link = |old: Value, new: &str, began: u64, how: Ended| Link {
+    let link = |old: RefValue, new: &str, started: u64, outcome: PushOutcome| ChainUpdate {
         old,
         new: new.to_owned(),
-        began: at(began),
-        ended: at(began + 1),
-        how,
+        started: at(started),
+        finished: at(started + 1),
+        outcome,
         router: 0,
     };
     let links = [
-        link(None, "a", 0, Ended::Acknowledged),
-        link(value("a"), "b", 2, Ended::Acknowledged),
-        link(value("b"), "c", 4, Ended::Unknown),
+        link(None, "a", 0, PushOutcome::Acknowledged),
+        link(value("a"), "b", 2, PushOutcome::Acknowledged),
+        link(value("b"), "c", 4, PushOutcome::Unknown),
     ];
-    let is_old = |shown: Value, began: u64, router: usize, stale_reads: bool| {
-        let seen = [Seen { value: shown, began: at(began), router }];
-        !old_reads(&links, &value("c"), &seen, stale_reads).is_empty()
+    let is_stale = |shown: RefValue, started: u64, router: usize, stale_reads: bool| {
+        let observed = [ObservedRead { value: shown, started: at(started), router }];
+        !find_stale_reads(&links, &value("c"), &observed, stale_reads).is_empty()
     };
-    assert!(!is_old(None, 0, 0, false) && is_old(None, 1, 0, false));
-    assert!(!is_old(value("a"), 2, 0, false) && is_old(value("a"), 3, 0, false));
-    assert!(!is_old(value("b"), 9, 0, false) && !is_old(value("c"), 9, 0, false), "nobody was told of c");
-    assert!(is_old(value("a"), 9, 0, true) && !is_old(value("a"), 9, 1, true), "another router acknowledged");
+    assert!(!is_stale(None, 0, 0, false) && is_stale(None, 1, 0, false));
+    assert!(!is_stale(value("a"), 2, 0, false) && is_stale(value("a"), 3, 0, false));
+    assert!(!is_stale(value("b"), 9, 0, false) && !is_stale(value("c"), 9, 0, false), "c was never acknowledged");
+    assert!(is_stale(value("a"), 9, 0, true) && !is_stale(value("a"), 9, 1, true), "the push was acknowledged by another router");
 }

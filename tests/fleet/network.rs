@@ -1,7 +1,7 @@
-//! Where the parts of the fleet stand: each in a network of its own, on one bridge, so that every link can be cut.
+//! Gives each component its own network namespace on one bridge, so that any link can be cut.
 //!
-//! The whole test runs in namespaces that end with it: processes, networks, disks in memory. Where none can be made, parts
-//! stand on addresses of loopback, and nothing is cut.
+//! The test runs in process, network and mount namespaces that are removed when it exits. Without
+//! namespace support, components use loopback addresses and links cannot be cut.
 
 use crate::support::process::Process;
 use std::ffi::OsStr;
@@ -11,154 +11,155 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-/// Set where the test runs inside its namespaces.
-const INSIDE: &str = "TRUED_TEST_INSIDE";
-const APART: [&str; 6] = ["--net", "--pid", "--fork", "--kill-child", "--mount", "--mount-proc"];
-/// Nobody's: what is sent there is sent, and never comes.
-const NOWHERE: &str = "02:00:00:00:de:ad";
+/// Environment variable that is set when the test runs inside its namespaces.
+const IN_NAMESPACE_VAR: &str = "TRUED_TEST_INSIDE";
+const UNSHARE_ARGS: [&str; 6] = ["--net", "--pid", "--fork", "--kill-child", "--mount", "--mount-proc"];
+/// Unused MAC address. Packets sent to it are silently dropped.
+const BLACKHOLE_MAC: &str = "02:00:00:00:de:ad";
 
-/// A link, one way: what the part at a place sends to an address.
+/// A one-way link from a node to an address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Link {
     pub from: Option<usize>,
     pub to: String,
 }
 
-/// The places, and the hub where databases and clients are.
+/// The nodes, and the hub where the databases and clients run.
 pub struct Network {
-    apart: bool,
+    isolated: bool,
 }
 
 fn sh(script: &str) -> bool {
-    let output = Command::new("sh").args(["-ec", script]).output().expect("sh runs");
+    let output = Command::new("sh").args(["-ec", script]).output().expect("run sh");
     if !output.status.success() {
         eprintln!("{script}: {}", String::from_utf8_lossy(&output.stderr));
     }
     output.status.success()
 }
 
-/// Whether this process is in there.
-pub fn is_inside() -> bool {
-    std::env::var_os(INSIDE).is_some()
+/// Whether this process runs inside the test's namespaces.
+pub fn in_namespace() -> bool {
+    std::env::var_os(IN_NAMESPACE_VAR).is_some()
 }
 
-/// Runs one test of this program again, inside namespaces of its own; false where none can be made.
-pub fn runs_inside(test: &str) -> bool {
-    if is_inside() {
+/// Re-runs a test from this binary in new namespaces. Returns false if already inside them or if
+/// they cannot be created.
+pub fn rerun_in_namespace(test: &str) -> bool {
+    if in_namespace() {
         return false;
     }
-    let tried = "mount -t tmpfs tmpfs /run && ip link add br0 type bridge && ip netns add x";
-    let possible = Command::new("unshare").args(APART).args(["sh", "-ec", tried]).output();
+    let probe = "mount -t tmpfs tmpfs /run && ip link add br0 type bridge && ip netns add x";
+    let possible = Command::new("unshare").args(UNSHARE_ARGS).args(["sh", "-ec", probe]).output();
     if !possible.is_ok_and(|output| output.status.success()) {
         return false;
     }
-    let place = tempfile::tempdir().expect("a directory");
-    // The shell is the first process in there: it takes in what others leave behind.
-    let mut inside = Command::new("unshare")
-        .args(APART)
+    let temp_dir = tempfile::tempdir().expect("create directory");
+    // The shell is PID 1 in the namespace and reaps orphaned processes.
+    let mut child = Command::new("unshare")
+        .args(UNSHARE_ARGS)
         .args([
             "sh",
             "-c",
             "mount -t tmpfs tmpfs /run && mount -t tmpfs tmpfs \"$TMPDIR\" && \"$@\"; exit $?",
         ])
         .arg("sh")
-        .arg(std::env::current_exe().expect("this program"))
+        .arg(std::env::current_exe().expect("find test binary"))
         .args(["--exact", test, "--nocapture"])
-        .env(INSIDE, "1")
-        .env("TMPDIR", place.path())
+        .env(IN_NAMESPACE_VAR, "1")
+        .env("TMPDIR", temp_dir.path())
         .stdin(Stdio::piped())
         .spawn()
-        .expect("it starts");
-    // Held open until the end: all of it ends when this process is gone.
-    let alive = inside.stdin.take();
-    let status = inside.wait().expect("it ends");
+        .expect("spawn unshare");
+    // Keep stdin open: the child exits on EOF if this process dies.
+    let alive = child.stdin.take();
+    let status = child.wait().expect("wait for unshare");
     drop(alive);
     assert!(status.success(), "see above: {status}");
     true
 }
 
 impl Network {
-    /// Lays a network with so many places.
-    #[allow(clippy::disallowed_methods, reason = "a thread that ends with the process")]
-    pub fn lay(places: usize) -> Self {
-        let apart = is_inside();
-        if apart {
+    /// Creates a network with the given number of nodes.
+    #[allow(clippy::disallowed_methods, reason = "the thread exits with the process")]
+    pub fn create(nodes: usize) -> Self {
+        let isolated = in_namespace();
+        if isolated {
             std::thread::spawn(|| {
                 let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
                 std::process::exit(1);
             });
             let hub = "ip link set lo up; ip link add br0 type bridge; ip addr add 10.0.0.1/24 dev br0; ip link set br0 up";
-            assert!(sh(hub), "the hub");
-            for n in 0..places {
+            assert!(sh(hub), "failed to create the hub");
+            for n in 0..nodes {
                 let address = 10 + n;
-                let place = format!(
+                let node = format!(
                     "ip netns add p{n}; ip link add v{n} type veth peer name eth0 netns p{n}; \
                      ip link set v{n} master br0 up; ip -n p{n} addr add 10.0.0.{address}/24 dev eth0; \
                      ip -n p{n} link set eth0 up; ip -n p{n} link set lo up"
                 );
-                assert!(sh(&place), "a place");
+                assert!(sh(&node), "failed to create a node");
             }
         }
-        Self { apart }
+        Self { isolated }
     }
 
-    /// Whether links can be cut and disks be filled.
-    pub fn is_apart(&self) -> bool {
-        self.apart
+    /// Whether links can be cut and disks can be filled.
+    pub fn is_isolated(&self) -> bool {
+        self.isolated
     }
 
-    /// The address of a place.
-    pub fn address(&self, place: usize) -> String {
-        format!("{}.{}", if self.apart { "10.0.0" } else { "127.0.1" }, 10 + place)
+    /// Returns a node's IP address.
+    pub fn address(&self, node: usize) -> String {
+        format!("{}.{}", if self.isolated { "10.0.0" } else { "127.0.1" }, 10 + node)
     }
 
-    /// Where databases listen.
+    /// Returns the address on which the databases listen.
     pub fn hub(&self) -> &'static str {
-        if self.apart { "10.0.0.1" } else { "127.0.0.1" }
+        if self.isolated { "10.0.0.1" } else { "127.0.0.1" }
     }
 
-    /// A program that is to run at a place.
-    pub fn at(&self, place: usize, program: &OsStr) -> Command {
-        if !self.apart {
+    /// Builds a command that runs on the given node.
+    pub fn command_on(&self, node: usize, program: &OsStr) -> Command {
+        if !self.isolated {
             return Command::new(program);
         }
         let mut command = Command::new("nsenter");
-        command.arg(format!("--net=/run/netns/p{place}")).arg(program);
+        command.arg(format!("--net=/run/netns/p{node}")).arg(program);
         command
     }
 
-    /// A disk of its own, in memory, where that is possible.
-    pub fn disk(&self, at: &Path, size: &str) {
-        std::fs::create_dir_all(at).expect("a directory");
+    /// Creates a directory, backed by its own tmpfs if namespaces are available.
+    pub fn mount_disk(&self, path: &Path, size: &str) {
+        std::fs::create_dir_all(path).expect("create directory");
         assert!(
-            !self.apart || sh(&format!("mount -t tmpfs -o size={size} tmpfs {}", at.display())),
-            "a disk"
+            !self.isolated || sh(&format!("mount -t tmpfs -o size={size} tmpfs {}", path.display())),
+            "failed to mount tmpfs"
         );
     }
 
-    /// Cuts a link, or joins it again.
+    /// Cuts or restores a link.
     pub fn cut(link: &Link, is_cut: bool) {
         let (namespace, device) = match link.from {
-            Some(place) => (format!("-n p{place}"), "eth0"),
+            Some(node) => (format!("-n p{node}"), "eth0"),
             None => (String::new(), "br0"),
         };
         let change = if is_cut {
-            format!("replace {} lladdr {NOWHERE} dev {device} nud permanent", link.to)
+            format!("replace {} lladdr {BLACKHOLE_MAC} dev {device} nud permanent", link.to)
         } else {
-            // Another fault that cut it too may have ended before.
+            // An overlapping fault may already have restored this link.
             format!("del {} dev {device} 2>/dev/null || true", link.to)
         };
         assert!(sh(&format!("ip {namespace} neigh {change}")), "{link:?}");
     }
 }
 
-/// Cuts links and joins them again many times a second: much of what is sent is lost, and comes late when it is sent again.
-/// Ends when told so, with all of them joined.
-#[allow(clippy::disallowed_methods, reason = "a thread that is waited for")]
-pub fn lose(links: Vec<Link>, over: &Arc<AtomicBool>) -> std::thread::JoinHandle<()> {
-    let over = Arc::clone(over);
+/// Simulates packet loss and retransmission delay by cutting and restoring links several times a
+/// second. Restores them when stopped.
+#[allow(clippy::disallowed_methods, reason = "the thread is joined")]
+pub fn drop_packets(links: Vec<Link>, stop: &Arc<AtomicBool>) -> std::thread::JoinHandle<()> {
+    let stop = Arc::clone(stop);
     std::thread::spawn(move || {
-        while !over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             for (is_cut, millis) in [(true, 60), (false, 90)] {
                 for link in &links {
                     Network::cut(link, is_cut);
@@ -169,13 +170,14 @@ pub fn lose(links: Vec<Link>, over: &Arc<AtomicBool>) -> std::thread::JoinHandle
     })
 }
 
-/// Stops and continues a process many times a second: a machine that has little time for it. Ends when told so.
-pub fn hobble(process: &Process, over: &Arc<AtomicBool>) {
+/// Simulates CPU starvation by suspending and resuming a process several times a second until
+/// stopped.
+pub fn throttle(process: &Process, stop: &Arc<AtomicBool>) {
     use rustix::process::{Pid, Signal, kill_process};
-    let (Some(pid), over) = (Pid::from_raw(process.pid()), Arc::clone(over)) else { return };
-    #[allow(clippy::disallowed_methods, reason = "a thread that ends when told so")]
+    let (Some(pid), stop) = (Pid::from_raw(process.pid()), Arc::clone(stop)) else { return };
+    #[allow(clippy::disallowed_methods, reason = "the thread exits when the stop flag is set")]
     std::thread::spawn(move || {
-        while !over.load(Ordering::Relaxed) {
+        while !stop.load(Ordering::Relaxed) {
             for (signal, millis) in [(Signal::STOP, 150), (Signal::CONT, 50)] {
                 if kill_process(pid, signal).is_err() {
                     return;

@@ -1,4 +1,5 @@
-//! Databases with the tables for goals: SQLite always, PostgreSQL where `TRUED_TEST_POSTGRES_URL` names a server.
+//! Migrated databases for goal tests: always SQLite, plus PostgreSQL if `TRUED_TEST_POSTGRES_URL`
+//! is set.
 
 use sqlx::migrate::Migrator;
 use sqlx::postgres::{PgConnectOptions, PgPoolOptions};
@@ -7,16 +8,16 @@ use sqlx::{ConnectOptions, Connection, PgConnection};
 use std::path::Path;
 use std::str::FromStr;
 use tempfile::TempDir;
-use trued::goal::session::Source;
+use trued::goal::session::GoalEvaluator;
 
-/// A database of one test's own; on PostgreSQL call [`Tables::drop`] at the end.
-pub struct Tables {
+/// A database private to one test. On PostgreSQL, call [`GoalTestDatabase::drop`] when finished.
+pub struct GoalTestDatabase {
     pub url: String,
     server: Option<(PgConnectOptions, String)>,
     _dir: Option<TempDir>,
 }
 
-/// The engines that a test runs on.
+/// Returns the engines to test: `None` for SQLite, or a PostgreSQL server URL.
 pub fn engines() -> Vec<Option<String>> {
     let postgres = std::env::var("TRUED_TEST_POSTGRES_URL").ok().filter(|url| !url.is_empty());
     std::iter::once(None).chain(postgres.map(Some)).collect()
@@ -27,7 +28,7 @@ async fn migrator(engine: &str) -> Migrator {
     Migrator::new(dir).await.unwrap()
 }
 
-impl Tables {
+impl GoalTestDatabase {
     pub async fn new(server: Option<&str>) -> Self {
         match server {
             None => Self::sqlite().await,
@@ -48,7 +49,7 @@ impl Tables {
         Self { url: format!("sqlite:{}", path.display()), server: None, _dir: Some(dir) }
     }
 
-    #[allow(clippy::disallowed_types, reason = "a database's name cannot be bound")]
+    #[allow(clippy::disallowed_types, reason = "a database name cannot be a bind parameter")]
     pub async fn postgres(url: &str) -> Self {
         let options = PgConnectOptions::from_str(url).unwrap();
         let unique = tempfile::NamedTempFile::new().unwrap();
@@ -58,19 +59,19 @@ impl Tables {
         let create = sqlx::AssertSqlSafe(format!("CREATE DATABASE \"{name}\""));
         sqlx::query(create).execute(&mut server).await.unwrap();
         server.close().await.unwrap();
-        let own = options.clone().database(&name);
-        let pool = PgPoolOptions::new().max_connections(1).connect_with(own.clone()).await.unwrap();
+        let test_options = options.clone().database(&name);
+        let pool = PgPoolOptions::new().max_connections(1).connect_with(test_options.clone()).await.unwrap();
         migrator("postgres").await.run(&pool).await.unwrap();
         pool.close().await;
-        let url = own.to_url_lossy().to_string();
+        let url = test_options.to_url_lossy().to_string();
         Self { url, server: Some((options, name)), _dir: None }
     }
 
-    pub fn source(&self) -> Source {
-        Source::new(&self.url).unwrap()
+    pub fn source(&self) -> GoalEvaluator {
+        GoalEvaluator::new(&self.url).unwrap()
     }
 
-    #[allow(clippy::disallowed_types, reason = "a database's name cannot be bound")]
+    #[allow(clippy::disallowed_types, reason = "a database name cannot be a bind parameter")]
     pub async fn drop(self) {
         let Some((options, name)) = self.server else { return };
         let mut server = PgConnection::connect_with(&options).await.unwrap();

@@ -1,76 +1,77 @@
-//! Ten thousand findings at once, as a person does it: by a filter, on a terminal, with their number to be typed.
+//! Bulk retry of 10,000 findings by filter, confirmed by typing the count in a terminal.
 
-use crate::support::process::{on_a_terminal, trued};
-use crate::support::{promised, secs};
+use crate::support::process::{trued_in_terminal, trued};
+use crate::support::{scaled_timeout, secs};
 use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::process::Stdio;
 use std::time::Instant;
-use trued::bench::answers;
-use trued::database::scratch::Scratch;
+use trued::bench::responses;
+use trued::database::scratch::ScratchDatabase;
 use trued::shutdown::Shutdown;
 
-/// Runs it on a terminal. Once it asks, something happens, and then a number is typed. Its exit code, and what it wrote.
-fn typed(words: &[&str], meanwhile: impl FnOnce(), number: &str) -> (Option<i32>, String) {
-    let mut command = on_a_terminal(words);
-    let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it runs");
-    let mut input = process.stdin.take().expect("its input");
-    let mut output = process.stdout.take().expect("its output");
-    let (mut said, mut some) = (Vec::new(), [0; 4096]);
-    while !String::from_utf8_lossy(&said).contains("to retry them: ") {
-        let count = output.read(&mut some).expect("it writes");
-        assert!(count > 0, "it ended before it asked: {}", String::from_utf8_lossy(&said));
-        said.extend_from_slice(&some[..count]);
+/// Runs a command in a terminal. At the prompt, calls `meanwhile` and then types `number`. Returns
+/// the exit code and output.
+fn run_with_confirmation(args: &[&str], meanwhile: impl FnOnce(), number: &str) -> (Option<i32>, String) {
+    let mut command = trued_in_terminal(args);
+    let mut process = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("spawn command");
+    let mut input = process.stdin.take().expect("take stdin");
+    let mut output = process.stdout.take().expect("take stdout");
+    let (mut printed, mut buffer) = (Vec::new(), [0; 4096]);
+    while !String::from_utf8_lossy(&printed).contains("to retry them: ") {
+        let count = output.read(&mut buffer).expect("read output");
+        assert!(count > 0, "exited before prompting: {}", String::from_utf8_lossy(&printed));
+        printed.extend_from_slice(&buffer[..count]);
     }
     meanwhile();
     writeln!(input, "{number}").expect("typed");
-    output.read_to_end(&mut said).expect("its end");
-    let code = process.wait().expect("its end").code();
-    (code, String::from_utf8_lossy(&said).into_owned())
+    output.read_to_end(&mut printed).expect("read output");
+    let code = process.wait().expect("wait for command").code();
+    (code, String::from_utf8_lossy(&printed).into_owned())
 }
 
-// Elsewhere "retry all" and then "clear" deleted failures that had just arrived.
+// In another system, "retry all" followed by "clear" deleted failures that had just arrived.
 #[test]
-fn ten_thousand_are_retried_by_a_filter_once_their_number_is_typed() {
-    let runtime = tokio::runtime::Runtime::new().expect("a runtime");
+fn bulk_retry_requires_typing_the_count() {
+    let runtime = tokio::runtime::Runtime::new().expect("build runtime");
     let tasks = Shutdown::new();
-    let scratch = runtime.block_on(Scratch::sqlite()).expect("a database");
-    runtime.block_on(scratch.failed(1, 10_000)).expect("findings");
-    let url = runtime.block_on(answers::listening(scratch.database(), &tasks)).expect("it listens");
-    let ask = |words: &[&str]| -> Value {
-        let output = trued().args(words).args(["-o", "json", "--url", &url]).output().expect("it runs");
-        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("trued {words:?}: {output:?}"))
+    let scratch = runtime.block_on(ScratchDatabase::sqlite()).expect("create database");
+    runtime.block_on(scratch.add_failed_findings(1, 10_000)).expect("findings");
+    let url = runtime.block_on(responses::serve_api(scratch.database(), &tasks)).expect("start API");
+    let run_json = |args: &[&str]| -> Value {
+        let output = trued().args(args).args(["-o", "json", "--url", &url]).output().expect("run trued");
+        serde_json::from_slice(&output.stdout).unwrap_or_else(|_| panic!("trued {args:?}: {output:?}"))
     };
     let retry = ["--url", &url, "backlog", "retry", "--goal", "copies-suffice", "--reason", "it is back"];
 
     let blank = ["--url", &url, "backlog", "cancel", "--goal", "", "--reason", "t", "--yes"];
-    assert_eq!(trued().args(blank).output().expect("it runs").status.code(), Some(2));
-    let refused = trued().args(retry).output().expect("it runs");
-    let said = String::from_utf8_lossy(&refused.stderr);
-    assert!(refused.status.code() == Some(2) && said.contains("10,000 findings match; --yes"), "{said}");
-    let (code, said) = typed(&retry, || (), "9999");
-    assert!(code == Some(2) && said.contains("not confirmed; nothing was done"), "{code:?}: {said}");
-    assert_eq!(ask(&["backlog", "show", "1"])["open"]["tries"], 3, "nothing was done");
+    assert_eq!(trued().args(blank).output().expect("run trued").status.code(), Some(2));
+    let rejected = trued().args(retry).output().expect("run trued");
+    let printed = String::from_utf8_lossy(&rejected.stderr);
+    assert!(rejected.status.code() == Some(2) && printed.contains("10,000 findings match; --yes"), "{printed}");
+    let (code, printed) = run_with_confirmation(&retry, || (), "9999");
+    assert!(code == Some(2) && printed.contains("not confirmed; nothing was done"), "{code:?}: {printed}");
+    assert_eq!(run_json(&["backlog", "show", "1"])["open"]["tries"], 3, "an unconfirmed retry must change nothing");
 
-    let began = Instant::now();
-    let more = || runtime.block_on(scratch.failed(10_001, 10_050)).expect("more fail meanwhile");
-    let (code, said) = typed(&retry, more, "10000");
-    let took = began.elapsed();
-    assert!(code == Some(0) && said.contains("retry: 10,000 findings"), "{code:?}: {said}");
-    assert!(said.contains(" of 10,000, "), "how far it is: {said}");
-    assert!(took < promised(secs(10)), "it took {took:?}");
-    let tries = [1, 10_000, 10_001, 10_050].map(|id: i32| {
-        let story = ask(&["backlog", "show", &id.to_string()]);
-        story["open"]["tries"].as_i64()
+    let started = Instant::now();
+    let more = || runtime.block_on(scratch.add_failed_findings(10_001, 10_050)).expect("add failed findings");
+    let (code, printed) = run_with_confirmation(&retry, more, "10000");
+    let took = started.elapsed();
+    assert!(code == Some(0) && printed.contains("retry: 10,000 findings"), "{code:?}: {printed}");
+    assert!(printed.contains(" of 10,000, "), "progress should be shown: {printed}");
+    assert!(took < scaled_timeout(secs(10)), "took {took:?}");
+    let attempts = [1, 10_000, 10_001, 10_050].map(|id: i32| {
+        let detail = run_json(&["backlog", "show", &id.to_string()]);
+        detail["open"]["tries"].as_i64()
     });
-    assert_eq!(tries, [Some(0), Some(0), Some(3), Some(3)], "those that came later still back off");
-    let audit = ask(&["audit"]);
-    let changes = audit["changes"].as_array().expect("a list");
-    assert!(changes.iter().all(|one| one["what"] == "backlog.retry" && one["reason"] == "it is back"));
-    let counts = changes.iter().filter_map(|one| one["detail"]["count"].as_i64());
+    assert_eq!(attempts, [Some(0), Some(0), Some(3), Some(3)], "later findings must still be backing off");
+    let audit = run_json(&["audit"]);
+    let changes = audit["changes"].as_array().expect("expected an array");
+    assert!(changes.iter().all(|change| change["what"] == "backlog.retry" && change["reason"] == "it is back"));
+    let counts = changes.iter().filter_map(|change| change["detail"]["count"].as_i64());
     assert_eq!(counts.sum::<i64>(), 10_000, "{audit:#}");
     runtime.block_on(async {
-        assert!(tasks.finish(secs(20)).await, "it stops");
+        assert!(tasks.finish(secs(20)).await, "tasks should stop");
         scratch.close().await;
     });
 }

@@ -1,27 +1,29 @@
-//! Every command as a program uses it: JSON of the documented shape, exit codes, nothing for a terminal in a pipe.
+//! Tests every command as a script would use it: documented JSON, exit codes, and no terminal
+//! escapes in pipes.
 
-use crate::support::process::{Process, on_a_terminal, trued};
+use crate::support::process::{Process, trued_in_terminal, trued};
 use crate::support::source::small;
-use crate::support::up::Up;
-use crate::support::{secs, until};
+use crate::support::up::LocalFleet;
+use crate::support::{secs, wait_until};
 use serde_json::Value;
-use shapes::Shapes;
+use schema::ApiSchema;
 use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{Read as _, Write as _};
 use std::net::TcpListener;
 use std::process::{Command, Output};
 
-mod shapes;
+mod schema;
 
 const PAGE: &str = include_str!("../../docs/reference/json.md");
 
-/// Those that run for long, or print what is no answer.
-const OTHERS: [&str; 7] = ["up", "serve", "worker", "router", "agent", "completions", "man"];
+/// Commands that are long-running or have no JSON output.
+const SKIPPED_COMMANDS: [&str; 7] = ["up", "serve", "worker", "router", "agent", "completions", "man"];
 
-/// Each command with its arguments and exit code, in an order in which they can follow each other. `GOAL` and
-/// `REPAIR` are files, `SOURCE` is a repository, `ID` a finding that is open, `ATTEMPT` one that is under way.
-const ASKED: &[(&str, &str, i32)] = &[
+/// Commands with their arguments and expected exit codes, in execution order. `GOAL` and `REPAIR`
+/// stand for files, `SOURCE` for a repository, `ID` for an open finding and `ATTEMPT` for a running
+/// attempt.
+const COMMANDS: &[(&str, &str, i32)] = &[
     ("migrate", "--check --database-url DATABASE", 0),
     ("repo import", "SOURCE --name demo --reason moved", 0),
     ("repo create", "other", 0),
@@ -95,183 +97,184 @@ const ASKED: &[(&str, &str, i32)] = &[
     ("config show", "", 0),
 ];
 
-/// A goal that returns something as long as `demo` is there, and names a repair that cannot help.
-const ALWAYS: &str = "-- goal: always\n-- summary: Nothing is ever so.\n-- subject: key\n-- repair: nothing\n\
+/// A goal that is unmet while `demo` exists, with a repair that cannot fix it.
+const UNMET_GOAL: &str = "-- goal: always\n-- summary: Nothing is ever so.\n-- subject: key\n-- repair: nothing\n\
                       -- population: repositories\n\
                       SELECT name AS key, 'because' AS reason FROM repositories WHERE name = 'demo'\n";
-/// That repair: its limits are those of another.
-const NOTHING: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\n[throttle]";
+/// The failing repair. Its limits are copied from a built-in one.
+const FAILING_REPAIR: &str = "summary = \"Does nothing.\"\nsubject = \"key\"\nexec = [\"/bin/false\"]\n\n[throttle]";
 
-fn said(output: &Output) -> String {
+fn output_text(output: &Output) -> String {
     format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr))
 }
 
-/// A command that may write for a terminal, if it takes a pipe for one.
-fn colourful(up: &Up, words: &[&str]) -> Command {
+/// Builds a command with colour allowed, so that faulty terminal detection shows up.
+fn command_with_colour(up: &LocalFleet, args: &[&str]) -> Command {
     let mut command = trued();
-    command.env_remove("NO_COLOR").arg("--data").arg(up.data()).args(words);
+    command.env_remove("NO_COLOR").arg("--data").arg(up.data()).args(args);
     command
 }
 
-/// Runs it with both outputs in pipes: neither has a colour in it, or moves the cursor.
-fn piped(up: &Up, words: &[&str]) -> Output {
-    let output = colourful(up, words).output().expect("it runs");
+/// Runs a command with piped output and asserts that it prints no colours or cursor movements.
+fn piped(up: &LocalFleet, args: &[&str]) -> Output {
+    let output = command_with_colour(up, args).output().expect("run trued");
     let mut written = output.stdout.iter().chain(&output.stderr);
-    let draws = written.any(|byte| matches!(byte, 0x1b | b'\r'));
-    assert!(!draws, "`trued {words:?}` writes for a terminal into a pipe: {}", said(&output));
+    let has_escapes = written.any(|byte| matches!(byte, 0x1b | b'\r'));
+    assert!(!has_escapes, "`trued {args:?}` wrote terminal escapes to a pipe: {}", output_text(&output));
     output
 }
 
-/// The fields that the page gives a command.
+/// Returns a command's documented fields.
 fn documented(path: &str) -> Option<BTreeSet<String>> {
     let line = PAGE.lines().find(|line| line.starts_with(&format!("| `{path}` |")))?;
     let fields = line.split('|').nth(2)?;
     Some(fields.split('`').skip(1).step_by(2).map(str::to_owned).collect())
 }
 
-/// Those of an answer; the configuration's keys are one.
-fn fields(answer: &Value) -> BTreeSet<String> {
+/// Returns a response's top-level fields. All configuration keys count as `SECTION.KEY`.
+fn fields(response: &Value) -> BTreeSet<String> {
     let name = |key: &String| if key.contains('.') { "SECTION.KEY".to_owned() } else { key.clone() };
-    answer.as_object().map(|all| all.keys().map(name).collect()).unwrap_or_default()
+    response.as_object().map(|all| all.keys().map(name).collect()).unwrap_or_default()
 }
 
-/// Holds an answer against the page, where a command succeeds only in a fleet that another test has.
-pub fn assert_documented(path: &str, answer: &Value) {
-    let (fields, known) = (fields(answer), documented(path).unwrap_or_default());
+/// Checks a response against the documentation. For commands that only succeed in another test's
+/// fleet.
+pub fn assert_documented(path: &str, response: &Value) {
+    let (fields, known) = (fields(response), documented(path).unwrap_or_default());
     assert!(!fields.is_empty() && fields.is_subset(&known), "docs/reference/json.md, `{path}`: {fields:?}");
 }
 
-fn slow_attempt(up: &Up) -> String {
+fn slow_attempt(up: &LocalFleet) -> String {
     let mut id = None;
-    until("the slow repair is begun", secs(60), || {
+    wait_until("the slow repair has started", secs(60), || {
         let live = up.json(&["attempts"]);
-        let slow = live["attempts"].as_array().expect("attempts").iter().find(|one| one["repair"] == "slow");
-        id = slow.map(|one| one["id"].to_string());
+        let slow = live["attempts"].as_array().expect("attempts").iter().find(|item| item["repair"] == "slow");
+        id = slow.map(|item| item["id"].to_string());
         slow.map(drop).ok_or_else(|| live.to_string())
     });
-    id.expect("an attempt")
+    id.expect("no attempt found")
 }
 
 #[test]
-fn every_command_answers_programs_as_its_page_says_and_ends_with_its_code() {
-    let mut up = Up::start(&[]);
+fn every_command_has_documented_json_and_exit_code() {
+    let mut up = LocalFleet::start(&[]);
     let source = small(&up.sources(), "demo", 2);
     let (goals, repairs) = (up.data().join("goals"), up.data().join("repairs"));
-    let limits = std::fs::read_to_string(repairs.join("verify.toml")).expect("a shipped repair");
-    let (_, limits) = limits.split_once("[throttle]").expect("its limits");
-    std::fs::write(repairs.join("nothing.toml"), format!("{NOTHING}{limits}")).expect("written");
-    std::fs::write(goals.join("always.sql"), ALWAYS).expect("written");
-    // One that is braked, and whose repair takes long.
-    let slow = NOTHING.replace("\"/bin/false\"", "\"/bin/sleep\", \"100\"");
+    let limits = std::fs::read_to_string(repairs.join("verify.toml")).expect("read built-in repair");
+    let (_, limits) = limits.split_once("[throttle]").expect("missing [throttle]");
+    std::fs::write(repairs.join("nothing.toml"), format!("{FAILING_REPAIR}{limits}")).expect("written");
+    std::fs::write(goals.join("always.sql"), UNMET_GOAL).expect("written");
+    // Add a goal with a tripped circuit breaker and a slow repair.
+    let slow = FAILING_REPAIR.replace("\"/bin/false\"", "\"/bin/sleep\", \"100\"");
     std::fs::write(repairs.join("slow.toml"), format!("{slow}{limits}")).expect("written");
-    let flood = ALWAYS
+    let flood = UNMET_GOAL
         .replace("always", "flood")
         .replace("nothing\n", "slow\n-- brake: 0\n")
         .replace("name AS", "'f' AS");
     std::fs::write(goals.join("flood.sql"), flood).expect("written");
-    up.done(&["part", "add", "worker", "w-8"]);
-    // All of them at once.
+    up.run_ok(&["part", "add", "worker", "w-8"]);
+    // Restart to load all the new files together.
     up.process().signal("TERM");
-    up.process().ends(secs(20));
-    up.again();
-    let known: BTreeSet<&str> = ASKED.iter().map(|(path, ..)| *path).chain(OTHERS).collect();
-    // Measurements talk to a database of their own, and to no API.
-    let leaves = trued::cli::args::examples::leaves();
+    up.process().wait_for_exit(secs(20));
+    up.launch();
+    let known: BTreeSet<&str> = COMMANDS.iter().map(|(path, ..)| *path).chain(SKIPPED_COMMANDS).collect();
+    // Bench commands use their own database and not the API.
+    let leaves = trued::cli::args::examples::runnable_commands();
     for path in leaves.iter().filter(|path| !path.starts_with("bench ")) {
-        assert!(known.contains(path.as_str()), "`trued {path}` is not tried here");
+        assert!(known.contains(path.as_str()), "`trued {path}` is not covered by this test");
     }
     let document = up.get("/api/openapi.json");
-    let (_, document) = document.split_once("\r\n\r\n").expect("a body");
-    let shapes = Shapes(serde_json::from_str(document).expect("JSON"));
-    let (mut wrong, mut held) = (Vec::new(), 0);
-    for (path, arguments, code) in ASKED {
+    let (_, document) = document.split_once("\r\n\r\n").expect("missing body");
+    let api_schema = ApiSchema(serde_json::from_str(document).expect("JSON"));
+    let (mut failures, mut checked) = (Vec::new(), 0);
+    for (path, arguments, code) in COMMANDS {
         let id = || up.json(&["backlog", "--goal", "always"])["findings"][0]["id"].to_string();
-        let word = |word: &str| match word {
+        let resolve_arg = |resolve_arg: &str| match resolve_arg {
             "GOAL" => goals.join("always.sql").display().to_string(),
             "REPAIR" => repairs.join("nothing.toml").display().to_string(),
             "SOURCE" => source.display().to_string(),
             "DATABASE" => format!("sqlite:{}", up.data().join("trued.db").display()),
             "ID" => id(),
             "ATTEMPT" => slow_attempt(&up),
-            "HOLDER" => up.copies("demo")[0].fileserver.clone(),
+            "HOLDER" => up.replicas("demo")[0].fileserver.clone(),
             other => other.replace('_', if *path == "goal set" { " " } else { "_" }),
         };
-        let mut words: Vec<String> = path.split(' ').map(str::to_owned).collect();
-        words.extend(arguments.split_whitespace().map(word));
-        words.extend(["-o".to_owned(), "json".to_owned()]);
-        let output = piped(&up, &words.iter().map(String::as_str).collect::<Vec<_>>());
+        let mut args: Vec<String> = path.split(' ').map(str::to_owned).collect();
+        args.extend(arguments.split_whitespace().map(resolve_arg));
+        args.extend(["-o".to_owned(), "json".to_owned()]);
+        let output = piped(&up, &args.iter().map(String::as_str).collect::<Vec<_>>());
         if output.status.code() != Some(*code) {
-            wrong.push(format!(
-                "trued {}: {:?}, not {code}: {}",
-                words.join(" "),
+            failures.push(format!(
+                "trued {}: exit code {:?}, expected {code}: {}",
+                args.join(" "),
                 output.status.code(),
-                said(&output)
+                output_text(&output)
             ));
             continue;
         }
         if output.stdout.is_empty() && !matches!(code, 0 | 3) {
             continue;
         }
-        let Ok(answer) = serde_json::from_slice::<Value>(&output.stdout) else {
-            wrong.push(format!("trued {}: no JSON: {}", words.join(" "), said(&output)));
+        let Ok(response) = serde_json::from_slice::<Value>(&output.stdout) else {
+            failures.push(format!("trued {}: invalid JSON: {}", args.join(" "), output_text(&output)));
             continue;
         };
-        let (fields, known) = (fields(&answer), documented(path).unwrap_or_default());
+        let (fields, known) = (fields(&response), documented(path).unwrap_or_default());
         if fields.is_empty() || !fields.is_subset(&known) {
-            let list = fields.iter().map(|one| format!("`{one}`")).collect::<Vec<_>>().join(", ");
-            wrong.push(format!("docs/reference/json.md lacks: | `{path}` | {list} |"));
+            let list = fields.iter().map(|item| format!("`{item}`")).collect::<Vec<_>>().join(", ");
+            failures.push(format!("docs/reference/json.md lacks: | `{path}` | {list} |"));
         }
-        // What is in lists is called as in the API.
-        let shape = shapes.hold(&known, &answer);
-        held += usize::from(shape.is_some());
-        wrong.extend(shape.and_then(Result::err).map(|why| format!("trued {path} -o json: {why}")));
+        // Nested fields must match the API schema.
+        let shape = api_schema.validate(&known, &response);
+        checked += usize::from(shape.is_some());
+        failures.extend(shape.and_then(Result::err).map(|why| format!("trued {path} -o json: {why}")));
     }
-    assert!(wrong.is_empty(), "{}", wrong.join("\n"));
-    assert!(held > 35, "only {held} answers were held against the API's document");
-    only_a_terminal_is_drawn_on(&up);
-    the_other_forms_and_codes(&up);
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+    assert!(checked > 35, "only {checked} responses were checked against the API schema");
+    assert_escapes_only_on_terminal(&up);
+    assert_other_formats_and_exit_codes(&up);
 }
 
-/// An output that takes nothing, as a log on a full disk.
-fn full() -> File {
-    File::options().write(true).open("/dev/full").expect("the kernel has one")
+/// Opens an output on which every write fails, like a log on a full disk.
+fn dev_full() -> File {
+    File::options().write(true).open("/dev/full").expect("open /dev/full")
 }
 
 #[test]
-fn what_cannot_be_said_on_standard_error_ends_nothing_midway() {
-    let asked = ["status", "--url", "http://127.0.0.1:1"];
-    let status = trued().args(asked).stderr(full()).status().expect("runs");
+fn unwritable_stderr_does_not_change_exit_code() {
+    let commands = ["status", "--url", "http://127.0.0.1:1"];
+    let status = trued().args(commands).stderr(dev_full()).status().expect("runs");
     assert_eq!(status.code(), Some(5));
 }
 
-// A service manager tells by the code whether another start is of use.
+// A service manager uses the exit code to decide whether to restart.
 #[test]
-fn a_database_that_hangs_up_at_any_point_of_its_greeting_is_unreachable() {
-    // Nothing; that it cannot start a process; no TLS and then nothing; no TLS and half a message.
-    for last_words in [&b""[..], b"Ecould not fork new process for connection\n", b"N", b"NR\0\0"] {
-        let listener = TcpListener::bind("127.0.0.1:0").expect("a port");
-        let url = format!("postgres://trued@{}/trued", listener.local_addr().expect("an address"));
+fn database_disconnect_during_handshake_is_unreachable() {
+    // Cases: no reply; a fork error; TLS declined, then EOF; TLS declined, then a partial message.
+    for reply in [&b""[..], b"Ecould not fork new process for connection\n", b"N", b"NR\0\0"] {
+        let listener = TcpListener::bind("127.0.0.1:0").expect("bind port");
+        let url = format!("postgres://trued@{}/trued", listener.local_addr().expect("read local address"));
         let server = std::thread::spawn(move || {
-            let (mut connection, _) = listener.accept().expect("it is asked");
-            // With the request unread, hanging up would be a reset: another error.
-            connection.read_exact(&mut [0; 8]).expect("whether it speaks TLS");
-            connection.write_all(last_words).expect("written");
+            let (mut connection, _) = listener.accept().expect("accept connection");
+            // Closing with unread data would send a reset, which is a different error.
+            connection.read_exact(&mut [0; 8]).expect("read TLS request");
+            connection.write_all(reply).expect("written");
         });
         let output = trued().args(["migrate", "--check", "--database-url", &url]).output().expect("runs");
-        assert_eq!(output.status.code(), Some(5), "after {last_words:?}: {}", said(&output));
-        server.join().expect("the server");
+        assert_eq!(output.status.code(), Some(5), "after {reply:?}: {}", output_text(&output));
+        server.join().expect("server thread panicked");
     }
 }
 
 #[test]
-fn an_answer_that_a_full_disk_did_not_take_is_a_failure() {
-    let output = trued().args(["config", "show"]).stdout(full()).output().expect("runs");
-    assert_eq!(output.status.code(), Some(1), "{}", said(&output));
-    assert!(said(&output).contains("did not take the whole answer: No space left"), "{}", said(&output));
+fn unwritable_stdout_is_an_error() {
+    let output = trued().args(["config", "show"]).stdout(dev_full()).output().expect("runs");
+    assert_eq!(output.status.code(), Some(1), "{}", output_text(&output));
+    assert!(output_text(&output).contains("did not take the whole answer: No space left"), "{}", output_text(&output));
 }
 
-fn only_a_terminal_is_drawn_on(up: &Up) {
-    let asked: [&[&str]; 7] = [
+fn assert_escapes_only_on_terminal(up: &LocalFleet) {
+    let commands: [&[&str]; 7] = [
         &["status"],
         &["backlog"],
         &["goal", "list"],
@@ -280,53 +283,53 @@ fn only_a_terminal_is_drawn_on(up: &Up) {
         &["status", "--help"],
         &["statsu"],
     ];
-    for words in asked {
-        assert!(!said(&piped(up, words)).is_empty(), "trued {words:?} says nothing");
+    for args in commands {
+        assert!(!output_text(&piped(up, args)).is_empty(), "trued {args:?} printed nothing");
     }
     let watch = ["status", "--watch", "--every", "200ms"];
-    let piped = Process::start(&mut colourful(up, &watch));
-    until("two looks are written", secs(30), || {
-        let said = piped.said();
-        if said.lines().count() > 1 { Ok(()) } else { Err(said) }
+    let piped = Process::start(&mut command_with_colour(up, &watch));
+    wait_until("two updates are printed", secs(30), || {
+        let printed = piped.logs();
+        if printed.lines().count() > 1 { Ok(()) } else { Err(printed) }
     });
-    for line in piped.said().lines() {
-        let look: Value = serde_json::from_str(line).expect(line);
-        assert!(look["goals"].is_array(), "{line}");
+    for line in piped.logs().lines() {
+        let update: Value = serde_json::from_str(line).expect(line);
+        assert!(update["goals"].is_array(), "{line}");
     }
     let data = up.data();
-    let words = [&["--data", data.to_str().expect("text")][..], &watch].concat();
-    Process::start(&mut on_a_terminal(&words)).hears("\u{1b}[H\u{1b}[J", secs(30));
+    let args = [&["--data", data.to_str().expect("text")][..], &watch].concat();
+    Process::start(&mut trued_in_terminal(&args)).wait_for_output("\u{1b}[H\u{1b}[J", secs(30));
 }
 
-fn the_other_forms_and_codes(up: &Up) {
-    for form in ["wide", "yaml", "csv"] {
-        let text = String::from_utf8(up.run(&["fileserver", "list", "-o", form]).stdout).expect("text");
-        assert!(text.contains("fs-1") && text.to_lowercase().contains("disk"), "{form}: {text}");
+fn assert_other_formats_and_exit_codes(up: &LocalFleet) {
+    for format in ["wide", "yaml", "csv"] {
+        let text = String::from_utf8(up.run(&["fileserver", "list", "-o", format]).stdout).expect("text");
+        assert!(text.contains("fs-1") && text.to_lowercase().contains("disk"), "{format}: {text}");
     }
     up.json(&["repo", "create", "third", "--reason", "a third is wanted"]);
     let audit = up.json(&["audit"]);
     assert!(audit.to_string().contains("a third is wanted"), "{audit}");
     let imported = up.json(&["audit", "--what", "repo.import", "--subject", "demo"]);
     assert!(imported.to_string().contains("moved"), "{imported}");
-    // Draining takes longer than this; nobody there; a goal that never checked.
-    let code = |words: &[&str]| up.run(words).status.code();
-    let holder = up.copies("demo").remove(0).fileserver;
+    // Exit codes for a drain timeout, an unreachable API and a goal that never loaded.
+    let code = |args: &[&str]| up.run(args).status.code();
+    let holder = up.replicas("demo").remove(0).fileserver;
     let drain = ["fileserver", "evacuate", &holder, "--watch", "--timeout", "1ms", "--reason", "x"];
     assert_eq!(code(&drain), Some(6));
     let limit = up.run(&["limits", "set", "resync.in_flight", "100000000", "--reason", "x"]);
-    assert_eq!(limit.status.code(), Some(2), "{}", said(&limit));
-    assert!(said(&limit).contains("100000000 is not within 1 to 100000; it stays "), "{}", said(&limit));
+    assert_eq!(limit.status.code(), Some(2), "{}", output_text(&limit));
+    assert!(output_text(&limit).contains("100000000 is not within 1 to 100000; it stays "), "{}", output_text(&limit));
     assert_eq!(
         trued().args(["status", "--url", "http://127.0.0.1:1"]).output().expect("runs").status.code(),
         Some(5)
     );
     std::fs::write(
         up.data().join("goals/broken.sql"),
-        ALWAYS.replace("always", "broken").replace("SELECT", "SELEC"),
+        UNMET_GOAL.replace("always", "broken").replace("SELECT", "SELEC"),
     )
     .expect("written");
-    until("the broken goal is seen", secs(30), || {
+    wait_until("the invalid goal is reported", secs(30), || {
         let output = up.run(&["status"]);
-        if output.status.code() == Some(7) { Ok(()) } else { Err(said(&output)) }
+        if output.status.code() == Some(7) { Ok(()) } else { Err(output_text(&output)) }
     });
 }

@@ -1,105 +1,107 @@
-//! Every kind of push, good and bad, byte for byte the same to git's own receive-pack and to a router: it must end alike.
+//! Sends identical valid and invalid pushes to stock `git receive-pack` and to a router, and
+//! compares the results.
 //!
-//! Alike are the references afterwards, and of each command whether it stands. Where git says why one does not, in
-//! words of its own that people search for, the router says the same.
+//! The final refs and each command's status must match. Where Git gives a specific, searchable
+//! rejection message, the router must give the same one.
 
 mod cases;
 mod wire;
 
 use crate::router::clone_url;
 use crate::support::source::git;
-use crate::support::up::Up;
+use crate::support::up::LocalFleet;
 use cases::{CASES, Case, Pack, STRICTER};
 use std::collections::BTreeMap;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use wire::{Report, packet};
+use wire::{PushReport, packet};
 
-/// Says nothing of why: a router is free to say more.
-const VAGUE: [&str; 2] = ["failed to update ref", "atomic transaction failed"];
+/// Generic Git messages, for which the router may give a more specific reason.
+const GENERIC_ERRORS: [&str; 2] = ["failed to update ref", "atomic transaction failed"];
 
-/// Where objects are made, and both repositories that take pushes.
-struct World {
+/// The source repository for objects, and the two push targets.
+struct ConformanceEnv {
     source: PathBuf,
-    plain: PathBuf,
+    stock: PathBuf,
     url: String,
     known: BTreeMap<&'static str, String>,
 }
 
 #[test]
-fn every_push_ends_through_a_router_as_at_gits_own_receive_pack() {
-    let up = Up::start(&["--fileservers", "3"]);
-    let world = World::new(&up);
-    let mut wrong = Vec::new();
+fn router_matches_stock_receive_pack() {
+    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let env = ConformanceEnv::new(&up);
+    let mut failures = Vec::new();
     for (number, case) in CASES.iter().enumerate() {
-        let prepared = Prepared::new(&world, number, case);
-        let (there, here) = (world.plain(&prepared), world.routed(&prepared));
-        println!("{number:2} {}: git {there:?}, router {here:?}", case.name);
-        if let Err(why) = alike(&prepared, &there, &here) {
-            wrong.push(format!("{}: {why}\n  git    {there:?}\n  router {here:?}", case.name));
+        let prepared = EncodedPush::new(&env, number, case);
+        let (expected, actual) = (env.push_to_stock(&prepared), env.push_to_router(&prepared));
+        println!("{number:2} {}: git {expected:?}, router {actual:?}", case.name);
+        if let Err(why) = compare_reports(&prepared, &expected, &actual) {
+            failures.push(format!("{}: {why}\n  git    {expected:?}\n  router {actual:?}", case.name));
         }
-        let (plain, routed) = (world.references(&world.plain), world.references(Path::new(&world.url)));
-        assert_eq!(plain, routed, "{}: references differ; git {there:?}, router {here:?}", case.name);
+        let (plain, routed) = (env.references(&env.stock), env.references(Path::new(&env.url)));
+        assert_eq!(plain, routed, "{}: refs differ; git {expected:?}, router {actual:?}", case.name);
     }
-    let prepared = Prepared::new(&world, CASES.len(), &STRICTER);
-    let here = world.routed(&prepared);
-    let none_stands = prepared.names.iter().all(|name| here.of(name).is_some());
-    assert!(none_stands, "{}: {here:?}", STRICTER.name);
+    let prepared = EncodedPush::new(&env, CASES.len(), &STRICTER);
+    let actual = env.push_to_router(&prepared);
+    let all_rejected = prepared.names.iter().all(|name| actual.rejection(name).is_some());
+    assert!(all_rejected, "{}: {actual:?}", STRICTER.name);
     assert!(CASES.len() >= 60);
-    assert!(wrong.is_empty(), "{} of {}:\n{}", wrong.len(), CASES.len(), wrong.join("\n"));
+    assert!(failures.is_empty(), "{} of {}:\n{}", failures.len(), CASES.len(), failures.join("\n"));
 }
 
-/// Both must say the same of each command; a push that is not understood says the same of all.
-fn alike(prepared: &Prepared, there: &Report, here: &Report) -> Result<(), String> {
-    if !prepared.case.wishes.contains("report-status") {
+/// Checks that both reports agree on each command. An unparseable push counts as rejecting every
+/// command.
+fn compare_reports(prepared: &EncodedPush, expected: &PushReport, actual: &PushReport) -> Result<(), String> {
+    if !prepared.case.capabilities.contains("report-status") {
         return Ok(());
     }
     for name in &prepared.names {
-        let (git, ours) = (there.of(name), here.of(name));
+        let (git, ours) = (expected.rejection(name), actual.rejection(name));
         match (git, ours) {
             (None, None) => {}
             (Some(git), Some("")) => {
-                return Err(format!("{name}: git says {git:?}, the router not why"));
+                return Err(format!("{name}: git reports {git:?}, but the router gives no reason"));
             }
-            // What is wrong with a pack is git's own to say, and it says so before.
-            (Some(git), Some(ours)) if git == ours || VAGUE.contains(&git) || there.unpack_failed() => {}
+            // Pack errors are reported in the unpack status, so per-command messages may differ.
+            (Some(git), Some(ours)) if git == ours || GENERIC_ERRORS.contains(&git) || expected.unpack_failed() => {}
             (git, ours) => return Err(format!("{name}: git {git:?}, router {ours:?}")),
         }
     }
-    if there.unpack_failed() && !here.unpack_failed() && here.unpack.is_some() {
-        return Err("git could not unpack it, the router says that it could".to_owned());
+    if expected.unpack_failed() && !actual.unpack_failed() && actual.unpack.is_some() {
+        return Err("git failed to unpack, but the router reports success".to_owned());
     }
     Ok(())
 }
 
-/// One push, as bytes.
-struct Prepared {
+/// An encoded push request.
+struct EncodedPush {
     case: &'static Case,
     names: Vec<String>,
     body: Vec<u8>,
 }
 
-impl Prepared {
-    /// Makes what the case needs to be there, in both repositories, and the objects that it brings.
-    fn new(world: &World, number: usize, case: &'static Case) -> Self {
-        let mut labels = world.known.clone();
+impl EncodedPush {
+    /// Creates the case's initial refs in both repositories and builds its objects.
+    fn new(env: &ConformanceEnv, number: usize, case: &'static Case) -> Self {
+        let mut labels = env.known.clone();
         for (label, parent) in [("N", "C"), ("P", "N"), ("S", "A")] {
             let parent = labels[parent].clone();
-            labels.insert(label, world.commit(&parent, &format!("{label} {number}")));
+            labels.insert(label, env.commit(&parent, &format!("{label} {number}")));
         }
         let bad = format!("tree {}\nauthor nobody\ncommitter nobody\n\n{number}\n", labels["tree"]);
-        labels.insert("bad", world.hash(&["-t", "commit", "--literally"], bad.as_bytes()));
+        labels.insert("bad", env.hash(&["-t", "commit", "--literally"], bad.as_bytes()));
         for (name, label) in pairs(case.seeds, '=') {
-            let command = format!("{} {} {}", labels["0"], labels[label], full(number, name));
-            world.seed(&command);
+            let command = format!("{} {} {}", labels["0"], labels[label], full_ref_name(number, name));
+            env.seed(&command);
         }
         let mut commands = Vec::new();
         let (mut names, mut wanted) = (Vec::new(), Vec::new());
         for command in case.commands.split(';').filter(|command| !command.is_empty()) {
-            let mut words = command.splitn(3, ' ');
-            let (old, new) = (words.next().expect("an old value"), words.next().expect("a new value"));
-            let name = full(number, words.next().expect("a name"));
+            let mut fields = command.splitn(3, ' ');
+            let (old, new) = (fields.next().expect("missing old value"), fields.next().expect("missing new value"));
+            let name = full_ref_name(number, fields.next().expect("missing ref name"));
             if ["N", "P", "S", "bad"].contains(&new) {
                 wanted.push(labels[new].clone());
             }
@@ -108,18 +110,18 @@ impl Prepared {
         }
         let body = match case.pack {
             Pack::Raw(body) => body(&labels),
-            _ => [wire::commands(&commands, case.wishes), world.pack(case.pack, &wanted, &labels)].concat(),
+            _ => [wire::commands(&commands, case.capabilities), env.pack(case.pack, &wanted, &labels)].concat(),
         };
         Self { case, names, body }
     }
 }
 
-fn pairs(text: &'static str, between: char) -> impl Iterator<Item = (&'static str, &'static str)> {
-    text.split(',').filter_map(move |pair| pair.split_once(between))
+fn pairs(text: &'static str, separator: char) -> impl Iterator<Item = (&'static str, &'static str)> {
+    text.split(',').filter_map(move |pair| pair.split_once(separator))
 }
 
-/// The name in a place of this case's own; `!` before names that are as they stand.
-fn full(number: usize, name: &str) -> String {
+/// Expands a name into the case's own ref namespace. Names that start with `!` are used literally.
+fn full_ref_name(number: usize, name: &str) -> String {
     match (name.strip_prefix('!'), name.strip_prefix("tag:")) {
         (Some(name), _) => name.replace('#', &number.to_string()),
         (None, Some(tag)) => format!("refs/tags/c{number}/{tag}"),
@@ -127,50 +129,50 @@ fn full(number: usize, name: &str) -> String {
     }
 }
 
-impl World {
-    fn new(up: &Up) -> Self {
+impl ConformanceEnv {
+    fn new(up: &LocalFleet) -> Self {
         let source = up.sources().join("thing");
-        std::fs::create_dir_all(&source).expect("a directory");
+        std::fs::create_dir_all(&source).expect("create directory");
         git(&source, &["init", "-q", "-b", "main"]);
-        let mut world = Self {
+        let mut env = Self {
             source,
-            plain: up.directory.path().join("plain.git"),
+            stock: up.directory.path().join("plain.git"),
             url: String::new(),
             known: BTreeMap::new(),
         };
-        world.known.insert("0", "0".repeat(40));
-        world.known.insert("gone", "de".repeat(20));
+        env.known.insert("0", "0".repeat(40));
+        env.known.insert("gone", "de".repeat(20));
         let mut parent = String::new();
         for label in ["A", "B", "C"] {
-            parent = world.commit(&parent, label);
-            world.known.insert(label, parent.clone());
+            parent = env.commit(&parent, label);
+            env.known.insert(label, parent.clone());
         }
-        let (a, b, c) = (world.known["A"].clone(), world.known["B"].clone(), world.known["C"].clone());
-        for (name, value) in [("refs/heads/main", &c), ("refs/heads/other", &world.commit(&a, "D"))] {
-            git(&world.source, &["update-ref", name, value]);
+        let (a, b, c) = (env.known["A"].clone(), env.known["B"].clone(), env.known["C"].clone());
+        for (name, value) in [("refs/heads/main", &c), ("refs/heads/other", &env.commit(&a, "D"))] {
+            git(&env.source, &["update-ref", name, value]);
         }
-        git(&world.source, &["tag", "-a", "-m", "a tag", "v0", &b]);
+        git(&env.source, &["tag", "-a", "-m", "a tag", "v0", &b]);
         for (label, what) in [("T", "v0"), ("tree", "main^{tree}"), ("blob", "main:file")] {
-            let found = git(&world.source, &["rev-parse", what]);
-            world.known.insert(label, found);
+            let found = git(&env.source, &["rev-parse", what]);
+            env.known.insert(label, found);
         }
-        up.done(&["repo", "import", world.source.to_str().expect("text")]);
-        world.url = clone_url(up, "thing");
-        let (from, to) = (world.source.to_str().expect("text"), world.plain.to_str().expect("text"));
-        git(&world.source, &["clone", "-q", "--bare", from, to]);
+        up.run_ok(&["repo", "import", env.source.to_str().expect("text")]);
+        env.url = clone_url(up, "thing");
+        let (from, to) = (env.source.to_str().expect("text"), env.stock.to_str().expect("text"));
+        git(&env.source, &["clone", "-q", "--bare", from, to]);
         let settings =
             ["receive.fsckObjects=true", "receive.advertisePushOptions=true", "receive.autogc=false"];
         for setting in settings {
-            let (key, value) = setting.split_once('=').expect("a setting");
-            git(&world.plain, &["config", key, value]);
+            let (key, value) = setting.split_once('=').expect("expected key=value");
+            git(&env.stock, &["config", key, value]);
         }
-        world
+        env
     }
 
-    /// A commit with a file of its own.
+    /// Creates a commit with a unique file.
     fn commit(&self, parent: &str, text: &str) -> String {
         let blob = self.hash(&["-t", "blob"], text.as_bytes());
-        let tree = self.fed(&["mktree"], format!("100644 blob {blob}\tfile\n").as_bytes());
+        let tree = self.git_with_input(&["mktree"], format!("100644 blob {blob}\tfile\n").as_bytes());
         let mut arguments = vec!["commit-tree", &tree, "-m", text];
         if !parent.is_empty() {
             arguments.extend(["-p", parent]);
@@ -178,43 +180,43 @@ impl World {
         git(&self.source, &arguments)
     }
 
-    fn hash(&self, how: &[&str], text: &[u8]) -> String {
-        self.fed(&[&["hash-object", "-w", "--stdin"], how].concat(), text)
+    fn hash(&self, options: &[&str], text: &[u8]) -> String {
+        self.git_with_input(&[&["hash-object", "-w", "--stdin"], options].concat(), text)
     }
 
-    fn fed(&self, arguments: &[&str], input: &[u8]) -> String {
-        let output = fed(&self.source, arguments, input);
+    fn git_with_input(&self, arguments: &[&str], input: &[u8]) -> String {
+        let output = git_with_input(&self.source, arguments, input);
         assert!(output.status.success(), "git {arguments:?}: {output:?}");
         String::from_utf8(output.stdout).expect("text").trim().to_owned()
     }
 
-    /// A reference that both have before the push that is tried. No object comes with it.
+    /// Creates a ref in both repositories before the push under test, without sending objects.
     fn seed(&self, command: &str) {
-        let nothing = fed(&self.source, &["pack-objects", "--stdout", "-q"], b"").stdout;
+        let nothing = git_with_input(&self.source, &["pack-objects", "--stdout", "-q"], b"").stdout;
         let body = [wire::commands(&[command.to_owned()], "report-status"), nothing].concat();
-        let name = command.rsplit(' ').next().expect("a name");
-        let (there, here) = (self.receive(&body), wire::post(&self.url, &body));
-        for (who, answer) in [("git", there), ("router", here)] {
-            let report = Report::read(&answer, false);
-            assert!(report.of(name).is_none() && report.unpack.is_some(), "{who}: {command}: {report:?}");
+        let name = command.rsplit(' ').next().expect("missing ref name");
+        let (expected, actual) = (self.receive(&body), wire::post(&self.url, &body));
+        for (server, response) in [("git", expected), ("router", actual)] {
+            let report = PushReport::read(&response, false);
+            assert!(report.rejection(name).is_none() && report.unpack.is_some(), "{server}: {command}: {report:?}");
         }
     }
 
     fn pack(&self, pack: Pack, wanted: &[String], labels: &BTreeMap<&'static str, String>) -> Vec<u8> {
-        let made = |how: &[&str], input: &str| {
+        let pack_objects = |options: &[&str], input: &str| {
             let output =
-                fed(&self.source, &[&["pack-objects", "--stdout", "-q"], how].concat(), input.as_bytes());
+                git_with_input(&self.source, &[&["pack-objects", "--stdout", "-q"], options].concat(), input.as_bytes());
             assert!(output.status.success(), "{output:?}");
             output.stdout
         };
-        let all = wanted.iter().fold(String::new(), |all, one| all + one + "\n");
-        let thin = || made(&["--revs", "--thin"], &format!("{all}^{}\n", labels["C"]));
+        let all = wanted.iter().fold(String::new(), |all, oid| all + oid + "\n");
+        let thin = || pack_objects(&["--revs", "--thin"], &format!("{all}^{}\n", labels["C"]));
         match pack {
             Pack::Thin => thin(),
-            Pack::Whole => made(&["--revs"], &all),
-            Pack::Empty => made(&[], ""),
+            Pack::FullHistory => pack_objects(&["--revs"], &all),
+            Pack::Empty => pack_objects(&[], ""),
             Pack::Nothing | Pack::Raw(_) => Vec::new(),
-            Pack::Cut => {
+            Pack::Truncated => {
                 let mut bytes = thin();
                 bytes.truncate(bytes.len() - 25);
                 bytes
@@ -226,24 +228,24 @@ impl World {
                 bytes
             }
             Pack::Garbage => b"this is no pack".to_vec(),
-            Pack::CommitsOnly => made(&[], &all),
-            Pack::ParentMissing => made(&["--revs"], &format!("{all}^{}\n", labels["N"])),
-            Pack::More => made(&["--revs"], &format!("{all}{}\n", labels["S"])),
+            Pack::CommitsOnly => pack_objects(&[], &all),
+            Pack::ParentMissing => pack_objects(&["--revs"], &format!("{all}^{}\n", labels["N"])),
+            Pack::ExtraObjects => pack_objects(&["--revs"], &format!("{all}{}\n", labels["S"])),
         }
     }
 
-    /// As git's own receive-pack takes it.
+    /// Sends a push to stock `git receive-pack`.
     fn receive(&self, body: &[u8]) -> Vec<u8> {
-        let plain = self.plain.to_str().expect("text");
-        fed(&self.plain, &["receive-pack", "--stateless-rpc", plain], body).stdout
+        let plain = self.stock.to_str().expect("text");
+        git_with_input(&self.stock, &["receive-pack", "--stateless-rpc", plain], body).stdout
     }
 
-    fn plain(&self, prepared: &Prepared) -> Report {
-        Report::read(&self.receive(&prepared.body), prepared.case.wishes.contains("side-band"))
+    fn push_to_stock(&self, prepared: &EncodedPush) -> PushReport {
+        PushReport::read(&self.receive(&prepared.body), prepared.case.capabilities.contains("side-band"))
     }
 
-    fn routed(&self, prepared: &Prepared) -> Report {
-        Report::read(&wire::post(&self.url, &prepared.body), prepared.case.wishes.contains("side-band"))
+    fn push_to_router(&self, prepared: &EncodedPush) -> PushReport {
+        PushReport::read(&wire::post(&self.url, &prepared.body), prepared.case.capabilities.contains("side-band"))
     }
 
     fn references(&self, from: &Path) -> String {
@@ -251,24 +253,24 @@ impl World {
     }
 }
 
-fn fed(place: &Path, arguments: &[&str], input: &[u8]) -> Output {
+fn git_with_input(directory: &Path, arguments: &[&str], input: &[u8]) -> Output {
     let mut child = Command::new("git")
         .args(["-c", "user.name=Someone", "-c", "user.email=someone@example.org"])
         .args(arguments)
-        .current_dir(place)
+        .current_dir(directory)
         .env("GIT_CONFIG_NOSYSTEM", "1")
         .env("GIT_CONFIG_GLOBAL", "/dev/null")
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("git runs");
-    // One that reads no more says why by its answer.
-    let _ = child.stdin.take().expect("a pipe").write_all(input);
-    child.wait_with_output().expect("git ends")
+        .expect("run git");
+    // Ignore write errors: if Git stops reading, its response says why.
+    let _ = child.stdin.take().expect("take stdin").write_all(input);
+    child.wait_with_output().expect("wait for git")
 }
 
-/// The first line of a push with its capabilities, for cases that are no lists of commands.
-pub fn first(labels: &BTreeMap<&'static str, String>, name: &str) -> Vec<u8> {
+/// Encodes a push's first command with capabilities, for building malformed requests.
+pub fn first_command(labels: &BTreeMap<&'static str, String>, name: &str) -> Vec<u8> {
     packet(format!("{} {} {name}\0report-status", labels["0"], labels["B"]).as_bytes())
 }

@@ -1,9 +1,10 @@
-//! Silent corruption of every kind of file heals, at the latest after `trued repo scrub`.
+//! Checks that silent corruption of every kind of file is repaired, at the latest after `trued repo
+//! scrub`.
 
-use crate::support::engine::Engine;
-use crate::support::fleet::Fleet;
-use crate::support::source::{git, git_passes, references, small, try_references};
-use crate::support::{secs, until};
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
+use crate::support::source::{git, git_succeeds, references, small, try_references};
+use crate::support::{secs, wait_until};
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
@@ -26,9 +27,9 @@ const FILES: [&str; 14] = [
 ];
 const FAULTS: [&str; 4] = ["truncate", "zero", "flip", "delete"];
 
-fn start(directory: &Path) -> Fleet {
+fn start(directory: &Path) -> TestFleet {
     let settings = "[goals]\nschedule = \"*/5 * * * * *\"\n";
-    Fleet::start(directory, &Engine::sqlite(directory).url, 3, settings)
+    TestFleet::start(directory, &TestDatabase::sqlite(directory).url, 3, settings)
 }
 
 /// Returns the path of a file of this kind, first creating it if a new replica has none.
@@ -62,7 +63,7 @@ fn prepare(replica: &Path, kind: &str) -> PathBuf {
         "epochs" => {
             let path = replica.to_str().expect("UTF-8").replace("/repositories/", "/journal/");
             let path = Path::new(&path).with_extension("json");
-            fs::create_dir_all(path.parent().expect("a parent")).expect("created");
+            fs::create_dir_all(path.parent().expect("missing parent directory")).expect("created");
             fs::write(&path, r#"{"repair":0,"push":0,"pushed":0}"#).expect("written");
             path
         }
@@ -72,12 +73,12 @@ fn prepare(replica: &Path, kind: &str) -> PathBuf {
 
 /// Changes a file in place and preserves its modification time.
 fn edit(path: &Path, change: impl FnOnce(&mut Vec<u8>)) {
-    let modified = path.metadata().and_then(|metadata| metadata.modified()).expect("an mtime");
+    let modified = path.metadata().and_then(|metadata| metadata.modified()).expect("read mtime");
     let mut bytes = fs::read(path).expect("readable");
     change(&mut bytes);
     fs::set_permissions(path, fs::Permissions::from_mode(0o644)).expect("writable");
     fs::write(path, bytes).expect("written");
-    fs::File::open(path).and_then(|file| file.set_modified(modified)).expect("mtime restored");
+    fs::File::open(path).and_then(|file| file.set_modified(modified)).expect("restore mtime");
 }
 
 fn corrupt(path: &Path, fault: &str) {
@@ -85,7 +86,8 @@ fn corrupt(path: &Path, fault: &str) {
         "truncate" => edit(path, |bytes| bytes.truncate(bytes.len() / 2)),
         "zero" => edit(path, |bytes| bytes.fill(0)),
         "flip" => edit(path, |bytes| {
-            // In metadata, the worst case is a counter that increases while the file remains valid JSON.
+            // In metadata, the worst case is a counter that increases while the file remains valid
+            // JSON.
             let after =
                 |key: &[u8]| Some(bytes.windows(key.len()).position(|found| found == key)? + key.len());
             let position = after(b"\"version\": ").or_else(|| after(b"\"push\":")).unwrap_or(bytes.len() / 2);
@@ -95,24 +97,24 @@ fn corrupt(path: &Path, fault: &str) {
     }
 }
 
-fn wait_until_healthy(fleet: &Fleet, name: &str, refs: &str) {
-    until(&format!("{name} is healthy"), secs(120), || {
-        let replicas = fleet.copies(name);
+fn wait_until_healthy(fleet: &TestFleet, name: &str, refs: &str) {
+    wait_until(&format!("{name} is healthy"), secs(120), || {
+        let replicas = fleet.replicas(name);
         let healthy = replicas.iter().filter(|replica| {
             let identity = fs::read(replica.path.with_extension("json")).unwrap_or_default();
             replica.in_sync
                 && serde_json::from_slice::<serde_json::Value>(&identity)
                     .is_ok_and(|found| found["version"] == 1)
-                && git_passes(&replica.path, &["fsck", "--full"])
+                && git_succeeds(&replica.path, &["fsck", "--full"])
                 && try_references(&replica.path).as_deref() == Some(refs)
         });
-        if healthy.count() == 3 { Ok(()) } else { Err(fleet.done(&["why", name])) }
+        if healthy.count() == 3 { Ok(()) } else { Err(fleet.run_ok(&["why", name])) }
     });
 }
 
 #[test]
 fn every_kind_of_file_heals_from_every_kind_of_corruption() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());
     let source = small(directory.path(), "source", 2);
     let cases = FILES
@@ -127,14 +129,14 @@ fn every_kind_of_file_heals_from_every_kind_of_corruption() {
     }
     let all = source.with_file_name("all");
     let refs = references(&all.join("pack-flip.git"));
-    fleet.done(&["repo", "import", all.to_str().expect("UTF-8")]);
-    fleet.limit("scrub.per_fileserver", "8");
+    fleet.run_ok(&["repo", "import", all.to_str().expect("UTF-8")]);
+    fleet.set_limit("scrub.per_fileserver", "8");
     for (number, (name, file, fault)) in cases.iter().enumerate() {
-        corrupt(&prepare(&fleet.copies(name)[number % 3].path, file), fault);
-        fleet.done(&["repo", "scrub", name]);
+        corrupt(&prepare(&fleet.replicas(name)[number % 3].path, file), fault);
+        fleet.run_ok(&["repo", "scrub", name]);
     }
     fleet.start_worker();
-    fleet.met(240);
+    fleet.wait_until_goals_met(240);
     for (name, ..) in &cases {
         wait_until_healthy(&fleet, name, &refs);
     }
@@ -142,33 +144,33 @@ fn every_kind_of_file_heals_from_every_kind_of_corruption() {
 
 #[test]
 fn replicas_that_are_corrupt_in_different_objects_are_salvaged() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());
     let source = small(directory.path(), "project", 6);
-    fleet.done(&["repo", "import", source.to_str().expect("UTF-8")]);
-    let replicas = fleet.copies("project");
+    fleet.run_ok(&["repo", "import", source.to_str().expect("UTF-8")]);
+    let replicas = fleet.replicas("project");
     for (number, replica) in replicas.iter().enumerate() {
         edit(&prepare(&replica.path, "pack"), |bytes| {
             let position = bytes.len() * (number + 1) / 4;
             bytes[position] ^= 1;
         });
     }
-    fleet.done(&["repo", "scrub", "project"]);
+    fleet.run_ok(&["repo", "scrub", "project"]);
     fleet.start_worker();
     wait_until_healthy(&fleet, "project", &references(&source));
     for replica in replicas {
-        let quarantine = replica.path.ancestors().nth(4).expect("a root").join("quarantine");
-        assert!(fs::read_dir(quarantine).expect("a directory").count() > 0, "{replica:?}");
+        let quarantine = replica.path.ancestors().nth(4).expect("missing agent root").join("quarantine");
+        assert!(fs::read_dir(quarantine).expect("read quarantine").count() > 0, "{replica:?}");
     }
 }
 
 #[test]
 fn waiting_for_a_scrub_ends_when_salvage_fails() {
-    let directory = tempfile::tempdir().expect("a directory");
+    let directory = tempfile::tempdir().expect("create directory");
     let mut fleet = start(directory.path());
     let source = small(directory.path(), "project", 2);
-    fleet.done(&["repo", "import", source.to_str().expect("UTF-8")]);
-    for replica in fleet.copies("project") {
+    fleet.run_ok(&["repo", "import", source.to_str().expect("UTF-8")]);
+    for replica in fleet.replicas("project") {
         edit(&prepare(&replica.path, "pack"), |bytes| bytes[20] ^= 1);
     }
     fleet.start_worker();

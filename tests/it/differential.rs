@@ -1,15 +1,16 @@
-//! Runs real client operations against a router and against stock git, and compares the outcomes and final refs.
+//! Runs real client operations against a router and against stock git, and compares the outcomes
+//! and final refs.
 //!
-//! The table is `differential/operations.txt`. Set `TRUED_TEST_OPERATION` to run only rows that contain some text.
-//! Operations receive nothing but a URL, so another transport needs only another [`Transport`] value.
-//! `conformance` covers requests that git's own client cannot send.
+//! The table is `differential/operations.txt`. Set `TRUED_TEST_OPERATION` to run only rows that
+//! contain some text. Operations receive nothing but a URL, so another transport needs only another
+//! [`Transport`] value. `conformance` covers requests that git's own client cannot send.
 
 mod http_backend;
 
-use crate::push::equal;
+use crate::push::wait_for_identical_refs;
 use crate::router::clone_url;
 use crate::support::source::references;
-use crate::support::up::Up;
+use crate::support::up::LocalFleet;
 use http_backend::HttpBackend;
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -18,14 +19,14 @@ const FILES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/it/differential"
 
 #[test]
 fn client_operations_match_stock_git_over_http() {
-    let up = Up::start(&["--fileservers", "3"]);
+    let up = LocalFleet::start(&["--fileservers", "3"]);
     let stock = HttpBackend::start(&up.sources());
-    up.done(&["repo", "create", "probe"]);
+    up.run_ok(&["repo", "create", "probe"]);
     let router = clone_url(&up, "probe");
     compare_all(&up, &Transport { stock: &stock.url, router: router.trim_end_matches("/probe.git") });
 }
 
-/// Base URLs of the two servers. The stock server serves [`Up::sources`].
+/// Base URLs of the two servers. The stock server serves [`LocalFleet::sources`].
 struct Transport<'a> {
     stock: &'a str,
     router: &'a str,
@@ -75,7 +76,7 @@ fn parse(table: &str) -> Vec<Operation<'_>> {
     operations
 }
 
-fn compare_all(up: &Up, transport: &Transport<'_>) {
+fn compare_all(up: &LocalFleet, transport: &Transport<'_>) {
     let table = std::fs::read_to_string(format!("{FILES}/operations.txt")).unwrap();
     let filter = std::env::var("TRUED_TEST_OPERATION").unwrap_or_default();
     let mut operations = parse(&table);
@@ -101,7 +102,7 @@ fn compare_all(up: &Up, transport: &Transport<'_>) {
 }
 
 fn compare(
-    up: &Up,
+    up: &LocalFleet,
     transport: &Transport<'_>,
     fixtures: &Path,
     operation: &Operation<'_>,
@@ -113,7 +114,7 @@ fn compare(
         let copied =
             Command::new("cp").arg("-R").arg(fixtures.join(operation.fixture)).arg(&repository).status();
         assert!(copied.unwrap().success());
-        up.done(&["repo", "import", repository.to_str().unwrap()]);
+        up.run_ok(&["repo", "import", repository.to_str().unwrap()]);
     }
     let initial_refs = references(&repository);
     let [stock, router] = [transport.stock, transport.router]
@@ -133,11 +134,11 @@ fn compare(
     if writes {
         let is_limit = matches!(operation.expected, Expected::Limit(_));
         let expected = if is_limit { initial_refs } else { references(&repository) };
-        let actual = equal(|| up.copies(&name), 3);
+        let actual = wait_for_identical_refs(|| up.replicas(&name), 3);
         if actual != expected {
             return Err(format!("expected refs:\n{expected}\nreplica refs:\n{actual}"));
         }
-        if let Some(replica) = up.copies(&name).iter().find(|replica| replica.path.join("shallow").exists()) {
+        if let Some(replica) = up.replicas(&name).iter().find(|replica| replica.path.join("shallow").exists()) {
             return Err(format!("the replica on {} became shallow", replica.fileserver));
         }
     }
@@ -154,7 +155,7 @@ fn run(script: &str, fixtures: &Path, url: &str) -> Outcome {
         .env("URL", url)
         .stdin(Stdio::null())
         .output()
-        .expect("bash runs");
+        .expect("run bash");
     let text = |bytes: &[u8]| String::from_utf8_lossy(bytes).replace(url, "$URL");
     Outcome { code: output.status.code(), stdout: text(&output.stdout), stderr: text(&output.stderr) }
 }

@@ -1,56 +1,57 @@
-//! Disks against the database, the database from disks alone, and damage that only reading everything finds.
+//! Tests inventory verification, rebuilding the database from disks, scrubbing and interrupted
+//! imports.
 
-use crate::files::metrics;
-use crate::removal::evaluated_until_met;
-use crate::support::engine::{Engine, postgres_server};
-use crate::support::fleet::Fleet;
+use crate::goal_files::metrics;
+use crate::removal::evaluate_until_met;
+use crate::support::engine::{TestDatabase, postgres_server};
+use crate::support::fleet::TestFleet;
 use crate::support::source::{git, heavy, references, small};
-use crate::support::up::{Up, are_whole, assert_whole};
-use crate::support::{secs, until};
+use crate::support::up::{LocalFleet, check_healthy, assert_healthy};
+use crate::support::{secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Every file below a directory with what it holds, but for what an agent writes to see whether it can.
-fn tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
-    for entry in std::fs::read_dir(directory).expect("a directory").flatten() {
+/// Reads every file under a directory, except the agent's self-test files.
+fn read_tree(directory: &Path, into: &mut BTreeMap<PathBuf, Vec<u8>>) {
+    for entry in std::fs::read_dir(directory).expect("read directory").flatten() {
         let path = entry.path();
         if path.is_dir() {
             if !path.ends_with("self-test") {
-                tree(&path, into);
+                read_tree(&path, into);
             }
         } else {
-            let content = std::fs::read(&path).expect("a file");
+            let content = std::fs::read(&path).expect("read file");
             into.insert(path, content);
         }
     }
 }
 
-fn disks(fleet: &Fleet, agents: usize) -> BTreeMap<PathBuf, Vec<u8>> {
+fn snapshot_disks(fleet: &TestFleet, agents: usize) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut all = BTreeMap::new();
     for n in 1..=agents {
-        tree(&fleet.directory.join(format!("fs-{n}")), &mut all);
+        read_tree(&fleet.directory.join(format!("fs-{n}")), &mut all);
     }
     all
 }
 
-/// `trued inventory …` over a database, in the name of the fleet's controller.
-fn inventory(fleet: &Fleet, url: &str, arguments: &[&str]) -> (Option<i32>, String) {
-    let enrolment = fleet.directory.join("ctl-1.json");
+/// Runs `trued inventory` against a database with the controller's credentials.
+fn inventory(fleet: &TestFleet, url: &str, arguments: &[&str]) -> (Option<i32>, String) {
+    let credentials = fleet.directory.join("ctl-1.json");
     let output = crate::support::process::trued()
         .arg("inventory")
         .args(arguments)
         .args(["--database-url", url, "--enrolment"])
-        .arg(enrolment)
+        .arg(credentials)
         .output()
-        .expect("it runs");
-    let said = [output.stdout, output.stderr].concat();
-    (output.status.code(), String::from_utf8_lossy(&said).into_owned())
+        .expect("run trued");
+    let printed = [output.stdout, output.stderr].concat();
+    (output.status.code(), String::from_utf8_lossy(&printed).into_owned())
 }
 
-fn rows(fleet: &Fleet, names: &[String]) -> Vec<String> {
+fn rows(fleet: &TestFleet, names: &[String]) -> Vec<String> {
     let rows = names.iter().map(|name| {
         let shown = fleet.json(&["repo", "show", name]);
-        let mut on: Vec<String> = fleet.copies(name).iter().map(|copy| copy.fileserver.clone()).collect();
+        let mut on: Vec<String> = fleet.replicas(name).iter().map(|replica| replica.fileserver.clone()).collect();
         on.sort();
         format!("{} {} {} {} {on:?}", shown["id"], shown["name"], shown["checksum"], shown["version"])
     });
@@ -58,53 +59,53 @@ fn rows(fleet: &Fleet, names: &[String]) -> Vec<String> {
 }
 
 #[test]
-fn the_database_is_made_anew_from_six_disks_and_no_disk_is_changed() {
+fn database_is_rebuilt_without_changing_disks() {
     const AGENTS: usize = 6;
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
     let settings = "[goals]\nschedule = \"*/5 * * * * *\"\n";
-    let mut fleet = Fleet::start(directory.path(), &engine.url, AGENTS, settings);
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, AGENTS, settings);
     fleet.start_worker();
     let sources = directory.path().join("sources");
     let names: Vec<String> = (0..12).map(|n| format!("r{n}")).collect();
     for name in &names {
         small(&sources, name, 3);
     }
-    fleet.done(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.met(90);
-    let (code, said) = inventory(&fleet, &engine.url, &["verify"]);
-    assert_eq!(code, Some(0), "{said}");
-    assert!(said.contains("36 copies compared on 6 fileservers, 0 differ"), "{said}");
+    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
+    fleet.wait_until_goals_met(90);
+    let (code, printed) = inventory(&fleet, &engine.url, &["verify"]);
+    assert_eq!(code, Some(0), "{printed}");
+    assert!(printed.contains("36 copies compared on 6 fileservers, 0 differ"), "{printed}");
     let before = rows(&fleet, &names);
 
     fleet.workers[0].kill();
     fleet.controller.as_mut().expect("running").kill();
-    let held = disks(&fleet, AGENTS);
-    let anew = format!("sqlite:{}", directory.path().join("anew.sqlite").display());
+    let snapshot = snapshot_disks(&fleet, AGENTS);
+    let rebuilt_url = format!("sqlite:{}", directory.path().join("anew.sqlite").display());
     let key = directory.path().join("fs-1.json");
-    let mut asked = vec!["import".to_owned(), "--key-from".to_owned(), key.display().to_string()];
+    let mut args = vec!["import".to_owned(), "--key-from".to_owned(), key.display().to_string()];
     for n in 1..=AGENTS {
-        asked.push("--fileserver".to_owned());
-        asked.push(format!("fs-{n}=rack-{n}@http://{}", fleet.address(n)));
+        args.push("--fileserver".to_owned());
+        args.push(format!("fs-{n}=rack-{n}@http://{}", fleet.address(n)));
     }
-    let mut asked: Vec<&str> = asked.iter().map(String::as_str).collect();
-    asked.push("--dry-run");
-    let (code, said) = inventory(&fleet, &anew, &asked);
-    assert!(code == Some(0) && said.contains("12 would be made"), "{said}");
-    asked.pop();
-    let (code, said) = inventory(&fleet, &anew, &asked);
+    let mut args: Vec<&str> = args.iter().map(String::as_str).collect();
+    args.push("--dry-run");
+    let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
+    assert!(code == Some(0) && printed.contains("12 would be made"), "{printed}");
+    args.pop();
+    let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
     assert!(
-        code == Some(0) && said.contains("12 made") && said.contains("36 made, 36 of them in sync"),
-        "{said}"
+        code == Some(0) && printed.contains("12 made") && printed.contains("36 made, 36 of them in sync"),
+        "{printed}"
     );
-    let (code, said) = inventory(&fleet, &anew, &asked);
-    assert!(code == Some(0) && said.contains("0 made, 12 known already"), "{said}");
-    assert!(held == disks(&fleet, AGENTS), "no disk is changed");
+    let (code, printed) = inventory(&fleet, &rebuilt_url, &args);
+    assert!(code == Some(0) && printed.contains("0 made, 12 known already"), "{printed}");
+    assert!(snapshot == snapshot_disks(&fleet, AGENTS), "the import must not change any disk");
 
-    fleet.database_url = anew.clone();
+    fleet.database_url = rebuilt_url.clone();
     fleet.start_controller();
     fleet.start_worker();
-    until("goals are evaluated on the new tables", secs(60), || {
+    wait_until("goals are evaluated on the rebuilt database", secs(60), || {
         let status = fleet.json(&["status"]);
         if status["goals"].as_array().is_some_and(|goals| !goals.is_empty()) {
             Ok(())
@@ -112,48 +113,48 @@ fn the_database_is_made_anew_from_six_disks_and_no_disk_is_changed() {
             Err(status.to_string())
         }
     });
-    fleet.met(90);
-    assert_eq!(rows(&fleet, &names), before, "every repository, checksum and place is back");
+    fleet.wait_until_goals_met(90);
+    assert_eq!(rows(&fleet, &names), before, "every repository, checksum and placement should be restored");
     for name in &names {
-        assert_whole(&fleet.copies(name), &sources.join(name), 3);
+        assert_healthy(&fleet.replicas(name), &sources.join(name), 3);
     }
-    // Numbers are not given again, and repairs go on above the epochs that agents remember.
+    // IDs must not be reused, and repairs must use epochs above those that agents have stored.
     let more = small(&sources, "more", 1);
-    fleet.done(&["repo", "import", more.to_str().expect("text")]);
+    fleet.run_ok(&["repo", "import", more.to_str().expect("text")]);
     assert!(fleet.json(&["repo", "show", "more"])["id"].as_i64() > Some(12));
-    std::fs::remove_dir_all(&fleet.copies("r3")[0].path).expect("removed");
-    until("a copy is mended again", secs(90), || are_whole(&fleet.copies("r3"), &sources.join("r3")));
-    // Nobody is to mend it before it is looked at.
+    std::fs::remove_dir_all(&fleet.replicas("r3")[0].path).expect("removed");
+    wait_until("the replica is repaired", secs(90), || check_healthy(&fleet.replicas("r3"), &sources.join("r3")));
+    // Stop the worker so that it cannot repair the replica before verification.
     fleet.workers[1].kill();
-    let copy = fleet.copies("r4").remove(0);
-    git(&copy.path, &["update-ref", "-d", "refs/tags/v1"]);
-    let (code, said) = inventory(&fleet, &anew, &["verify", "--fileserver", &copy.fileserver]);
-    assert!(code == Some(3) && said.contains("checksum"), "{said}");
+    let replica = fleet.replicas("r4").remove(0);
+    git(&replica.path, &["update-ref", "-d", "refs/tags/v1"]);
+    let (code, printed) = inventory(&fleet, &rebuilt_url, &["verify", "--fileserver", &replica.fileserver]);
+    assert!(code == Some(3) && printed.contains("checksum"), "{printed}");
 }
 
 #[test]
 fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, "");
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, "");
     for name in ["dup", "gone", "undeleted"] {
-        fleet.done(&["repo", "create", name]);
-        fleet.done(&["repo", "remove", name, "--yes", "--reason", "test"]);
+        fleet.run_ok(&["repo", "create", name]);
+        fleet.run_ok(&["repo", "remove", name, "--yes", "--reason", "test"]);
     }
-    fleet.done(&["repo", "create", "late"]);
-    let replica = fleet.copies("late").into_iter().find(|one| one.fileserver == "fs-1").expect("a replica");
+    fleet.run_ok(&["repo", "create", "late"]);
+    let replica = fleet.replicas("late").into_iter().find(|candidate| candidate.fileserver == "fs-1").expect("no replica on fs-1");
     fleet.agents[0].kill();
-    fleet.done(&["repo", "remove", "late", "--yes", "--reason", "test"]);
+    fleet.run_ok(&["repo", "remove", "late", "--yes", "--reason", "test"]);
     fleet.restart_agent(1);
-    until("the marker reaches the fileserver that was down", secs(60), || {
+    wait_until("the marker reaches the fileserver that was down", secs(60), || {
         replica.path.with_extension("removal").metadata().map(drop).map_err(|error| error.to_string())
     });
-    fleet.done(&["repo", "create", "dup"]);
-    fleet.done(&["repo", "undelete", "undeleted"]);
-    let listings = |fleet: &Fleet| {
+    fleet.run_ok(&["repo", "create", "dup"]);
+    fleet.run_ok(&["repo", "undelete", "undeleted"]);
+    let listings = |fleet: &TestFleet| {
         [&["repo", "list"][..], &["repo", "list", "--removed"]].map(|command| {
             let list = fleet.json(command);
-            let rows = list["repositories"].as_array().expect("a list");
+            let rows = list["repositories"].as_array().expect("expected an array");
             rows.iter().map(|row| format!("{} {}", row["id"], row["name"])).collect::<Vec<_>>()
         })
     };
@@ -169,26 +170,26 @@ fn removed_repositories_stay_removed_when_the_database_is_rebuilt() {
     assert_eq!(listings(&fleet), before);
 }
 
-/// A blob of the newest commit becomes an empty loose object; the pack that held it becomes loose objects.
-fn empty_an_object(copy: &Path) {
-    let object = unpack_objects(copy);
-    std::fs::remove_file(&object).expect("it is loose");
+/// Unpacks all objects and truncates a blob of the newest commit to zero bytes.
+fn truncate_object(replica: &Path) {
+    let object = unpack_objects(replica);
+    std::fs::remove_file(&object).expect("remove loose object");
     std::fs::write(object, "").expect("written");
 }
 
 /// Converts all packs to loose objects and returns the path of a blob in the newest commit.
-pub fn unpack_objects(copy: &Path) -> PathBuf {
-    let tree = git(copy, &["ls-tree", "main"]);
-    let blob = tree.split_whitespace().nth(2).expect("a blob").to_owned();
-    let (packs, aside) = (copy.join("objects/pack"), copy.with_extension("aside"));
+pub fn unpack_objects(replica: &Path) -> PathBuf {
+    let tree = git(replica, &["ls-tree", "main"]);
+    let blob = tree.split_whitespace().nth(2).expect("missing blob").to_owned();
+    let (packs, aside) = (replica.join("objects/pack"), replica.with_extension("aside"));
     std::fs::rename(&packs, &aside).expect("renamed");
-    std::fs::create_dir(&packs).expect("a directory");
+    std::fs::create_dir(&packs).expect("create directory");
     for pack in std::fs::read_dir(&aside).expect("packs").flatten().map(|entry| entry.path()) {
-        if pack.extension().is_some_and(|ending| ending == "pack") {
-            let file = std::fs::File::open(pack).expect("a pack");
+        if pack.extension().is_some_and(|extension| extension == "pack") {
+            let file = std::fs::File::open(pack).expect("open pack");
             let status = std::process::Command::new("git")
                 .arg("-C")
-                .arg(copy)
+                .arg(replica)
                 .args(["-c", "safe.directory=*", "unpack-objects", "-q"])
                 .stdin(file)
                 .status();
@@ -196,77 +197,77 @@ pub fn unpack_objects(copy: &Path) -> PathBuf {
         }
     }
     std::fs::remove_dir_all(aside).expect("removed");
-    copy.join(format!("objects/{}/{}", &blob[..2], &blob[2..]))
+    replica.join(format!("objects/{}/{}", &blob[..2], &blob[2..]))
 }
 
-/// Every copy is scrubbed all the time from now on.
-fn scrub_always(up: &Up) {
+/// Makes the scrub goal check every replica continuously.
+fn scrub_always(up: &LocalFleet) {
     let file = up.data().join("goals/replicas-scrubbed.sql");
-    let text = std::fs::read_to_string(&file).expect("a goal");
+    let text = std::fs::read_to_string(&file).expect("read goal file");
     std::fs::write(file, text.replace("age = 30d", "age = 1s")).expect("written");
 }
 
 #[test]
-fn an_empty_object_is_found_by_the_scrub_and_the_copy_made_anew_from_a_good_one() {
-    let up = Up::start(&[]);
+fn scrub_finds_empty_object_and_replica_is_rebuilt() {
+    let up = LocalFleet::start(&[]);
     small(&up.sources(), "torn", 6);
-    up.done(&["repo", "import", up.sources().to_str().expect("text")]);
-    up.met(60);
-    let copy = up.copies("torn").remove(1);
-    empty_an_object(&copy.path);
+    up.run_ok(&["repo", "import", up.sources().to_str().expect("text")]);
+    up.wait_until_goals_met(60);
+    let replica = up.replicas("torn").remove(1);
+    truncate_object(&replica.path);
     scrub_always(&up);
-    until("the copy is whole again", secs(120), || {
-        let whole = crate::support::source::git_passes(&copy.path, &["fsck", "--full"]);
-        if whole {
-            are_whole(&up.copies("torn"), &up.sources().join("torn"))
+    wait_until("the replica is healthy again", secs(120), || {
+        let intact = crate::support::source::git_succeeds(&replica.path, &["fsck", "--full"]);
+        if intact {
+            check_healthy(&up.replicas("torn"), &up.sources().join("torn"))
         } else {
-            Err(up.done(&["why", "torn"]))
+            Err(up.run_ok(&["why", "torn"]))
         }
     });
-    let story = up.done(&["why", "torn"]);
-    assert!(story.contains("is empty") || story.contains("damaged"), "git's own words:\n{story}");
-    let root = copy.path.ancestors().nth(4).expect("a root");
-    assert!(std::fs::read_dir(root.join("quarantine")).expect("it").count() > 0, "the damaged one is kept");
+    let history = up.run_ok(&["why", "torn"]);
+    assert!(history.contains("is empty") || history.contains("damaged"), "the history should include Git's error:\n{history}");
+    let root = replica.path.ancestors().nth(4).expect("missing agent root");
+    assert!(std::fs::read_dir(root.join("quarantine")).expect("it").count() > 0, "the corrupt replica should be quarantined");
 }
 
 #[test]
-fn damage_in_the_only_copy_is_said_and_nothing_is_removed() {
-    let up = Up::start(&[]);
+fn corrupt_sole_replica_is_reported_and_kept() {
+    let up = LocalFleet::start(&[]);
     let source = small(&up.sources(), "alone", 6);
-    up.done(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
-    up.met(60);
-    let copy = up.copies("alone").remove(0);
-    empty_an_object(&copy.path);
+    up.run_ok(&["repo", "import", "--replicas", "1", source.to_str().expect("text")]);
+    up.wait_until_goals_met(60);
+    let replica = up.replicas("alone").remove(0);
+    truncate_object(&replica.path);
     scrub_always(&up);
-    until("a person is asked", secs(120), || {
-        let story = up.done(&["why", "alone"]);
-        if story.contains("unrecoverable here") { Ok(()) } else { Err(story) }
+    wait_until("the corruption is reported as unrecoverable", secs(120), || {
+        let history = up.run_ok(&["why", "alone"]);
+        if history.contains("unrecoverable here") { Ok(()) } else { Err(history) }
     });
-    assert_eq!(references(&copy.path), references(&source), "what is left of it stays");
+    assert_eq!(references(&replica.path), references(&source), "the only replica must be kept");
 }
 
 #[test]
-fn a_stale_lock_on_a_reference_is_removed_and_the_copy_resynced() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
+fn stale_locks_are_removed_and_replica_is_resynced() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
     // With a yearly schedule, only early evaluations can heal the replica.
     let settings = "[goals]\nschedule = \"0 0 0 1 1 *\"\n";
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, settings);
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, settings);
     fleet.start_worker();
     let source = small(directory.path(), "locked", 6);
-    fleet.done(&["repo", "import", source.to_str().expect("text")]);
-    evaluated_until_met(&fleet);
-    let copy = fleet.copies("locked").remove(1);
-    git(&copy.path, &["update-ref", "-d", "refs/tags/v3"]);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    evaluate_until_met(&fleet);
+    let replica = fleet.replicas("locked").remove(1);
+    git(&replica.path, &["update-ref", "-d", "refs/tags/v3"]);
     let locks = ["refs/tags/v3.lock", "packed-refs.lock", "config.lock", "objects/info/commit-graph.lock"];
     for lock in locks {
-        let path = copy.path.join(lock);
-        std::fs::create_dir_all(path.parent().expect("a parent")).expect("a directory");
+        let path = replica.path.join(lock);
+        std::fs::create_dir_all(path.parent().expect("missing parent directory")).expect("create directory");
         std::fs::write(path, "").expect("written");
     }
-    until("the replica is repaired", secs(120), || are_whole(&fleet.copies("locked"), &source));
-    assert!(locks.iter().all(|lock| !copy.path.join(lock).exists()));
-    until("it is counted", secs(60), || {
+    wait_until("the replica is repaired", secs(120), || check_healthy(&fleet.replicas("locked"), &source));
+    assert!(locks.iter().all(|lock| !replica.path.join(lock).exists()));
+    wait_until("the removed locks appear in metrics", secs(60), || {
         let metrics = metrics(&fleet);
         let counted = metrics
             .lines()
@@ -276,55 +277,55 @@ fn a_stale_lock_on_a_reference_is_removed_and_the_copy_resynced() {
 }
 
 #[test]
-fn an_import_that_found_disks_full_goes_to_others_as_soon_as_there_are_some() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let test = |engine: &Engine, directory: &Path| {
-        std::fs::create_dir(directory).expect("a directory");
-        let mut fleet = Fleet::start(directory, &engine.url, 0, "");
+fn import_retries_on_other_disks_after_running_out_of_space() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let test = |engine: &TestDatabase, directory: &Path| {
+        std::fs::create_dir(directory).expect("create directory");
+        let mut fleet = TestFleet::start(directory, &engine.url, 0, "");
         for n in 1..=3 {
             fleet.add_agent_in(n, n, "4MiB".to_owned());
         }
-        fleet.all_online();
-        // It borrows its objects: nobody knows how large it is before it is sent.
+        fleet.wait_until_countable();
+        // The source uses alternates, so its size is unknown until it is sent.
         heavy(directory, "lender", 8 << 20);
         git(directory, &["clone", "-q", "--bare", "--shared", "lender", "large.git"]);
         let source = directory.join("large.git");
-        let ask = ["repo", "import", source.to_str().expect("text")];
-        let refused = fleet.run(&ask);
-        let words = String::from_utf8_lossy(&refused.stderr);
-        assert_eq!(refused.status.code(), Some(1), "{words}");
-        assert!(words.contains("0 of 3 copies were made"), "{words}");
+        let args = ["repo", "import", source.to_str().expect("text")];
+        let rejected = fleet.run(&args);
+        let stderr = String::from_utf8_lossy(&rejected.stderr);
+        assert_eq!(rejected.status.code(), Some(1), "{stderr}");
+        assert!(stderr.contains("0 of 3 copies were made"), "{stderr}");
         for n in 4..=6 {
             fleet.add_agent_in(n, n, "100GiB".to_owned());
         }
-        fleet.all_online();
-        fleet.done(&ask);
-        assert_whole(&fleet.copies("large"), &source, 3);
+        fleet.wait_until_countable();
+        fleet.run_ok(&args);
+        assert_healthy(&fleet.replicas("large"), &source, 3);
     };
-    test(&Engine::sqlite(directory.path()), &directory.path().join("sqlite"));
+    test(&TestDatabase::sqlite(directory.path()), &directory.path().join("sqlite"));
     if let Some(server) = postgres_server() {
-        test(&Engine::postgres(&server, "full_disks"), &directory.path().join("postgres"));
+        test(&TestDatabase::postgres(&server, "full_disks"), &directory.path().join("postgres"));
     }
 }
 
 #[test]
-fn an_import_that_broke_off_half_published_begins_anew_once_its_source_has_changed() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
-    let fleet = Fleet::start(directory.path(), &engine.url, 3, "");
+fn partial_import_restarts_when_source_changes() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let fleet = TestFleet::start(directory.path(), &engine.url, 3, "");
     let source = small(directory.path(), "changing", 3);
-    let ask = ["repo", "import", source.to_str().expect("text")];
-    // Where the first repository is to stand there is a file: it cannot be published.
-    let in_the_way = |n: usize| directory.path().join(format!("fs-{n}/repositories/00/01/1.git"));
+    let args = ["repo", "import", source.to_str().expect("text")];
+    // Block publishing by putting a file at the first repository's path.
+    let blocker = |n: usize| directory.path().join(format!("fs-{n}/repositories/00/01/1.git"));
     for n in [2, 3] {
-        std::fs::create_dir_all(in_the_way(n).parent().expect("a directory")).expect("made");
-        std::fs::write(in_the_way(n), "").expect("written");
+        std::fs::create_dir_all(blocker(n).parent().expect("missing parent directory")).expect("made");
+        std::fs::write(blocker(n), "").expect("written");
     }
-    let refused = fleet.run(&ask);
-    let words = String::from_utf8_lossy(&refused.stderr);
-    assert!(!refused.status.success() && words.contains("1 of 3 copies were made"), "{words}");
-    std::fs::remove_file(in_the_way(2)).expect("removed");
+    let rejected = fleet.run(&args);
+    let stderr = String::from_utf8_lossy(&rejected.stderr);
+    assert!(!rejected.status.success() && stderr.contains("1 of 3 copies were made"), "{stderr}");
+    std::fs::remove_file(blocker(2)).expect("removed");
     git(&source, &["commit", "-q", "--allow-empty", "-m", "later"]);
-    fleet.done(&ask);
-    assert_whole(&fleet.copies("changing"), &source, 3);
+    fleet.run_ok(&args);
+    assert_healthy(&fleet.replicas("changing"), &source, 3);
 }

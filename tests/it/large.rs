@@ -1,9 +1,9 @@
-//! What is large passes through a router and agents without being held there. `TRUED_TEST_MEBIBYTES` says how large
-//! (full: 1,024).
+//! Checks that routers and agents stream large transfers without buffering them.
+//! `TRUED_TEST_MEBIBYTES` sets the size (1,024 for a full run).
 
-use crate::router::{client_by, said};
-use crate::support::engine::Engine;
-use crate::support::fleet::Fleet;
+use crate::router::{git_client_with, output_text};
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
 use crate::support::process::Process;
 use crate::support::secs;
 use crate::support::source::{git, heavy, small};
@@ -12,51 +12,51 @@ use std::time::Instant;
 
 const SETTINGS: &str =
     "[goals]\nschedule = \"0 0 0 1 1 *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n";
-/// What a process may take more while it passes, in MiB: buffers, and what an allocator keeps.
-const ROOM: u64 = 48;
+/// Allowed memory growth per process, in MiB, for buffers and allocator overhead.
+const MAX_GROWTH_MIB: u64 = 48;
 
-/// The most memory that a process held since it was last asked to forget that, in MiB.
+/// Returns a process's peak RSS since the last reset, in MiB.
 fn peak(process: &Process) -> u64 {
-    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).expect("it runs");
-    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("a high water mark");
-    let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("a number");
+    let status = std::fs::read_to_string(format!("/proc/{}/status", process.pid())).expect("read process status");
+    let line = status.lines().find_map(|line| line.strip_prefix("VmHWM:")).expect("missing VmHWM");
+    let kib: u64 = line.trim().trim_end_matches(" kB").parse().expect("parse VmHWM");
     kib / 1024
 }
 
-fn forget_peak(process: &Process) {
-    std::fs::write(format!("/proc/{}/clear_refs", process.pid()), "5").expect("it is ours");
+fn reset_peak(process: &Process) {
+    std::fs::write(format!("/proc/{}/clear_refs", process.pid()), "5").expect("reset peak RSS");
 }
 
 #[test]
-fn a_large_push_and_a_large_clone_are_held_by_nobody() {
+fn large_push_and_clone_use_bounded_memory() {
     let mebibytes =
         std::env::var("TRUED_TEST_MEBIBYTES").ok().and_then(|text| text.parse().ok()).unwrap_or(64);
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
     let source = small(&directory.path().join("sources"), "thing", 1);
-    fleet.done(&["repo", "import", source.to_str().expect("text")]);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let (router, _) = fleet.add_router("rt-1", &[]);
     let url = format!("http://{router}/thing.git");
     let large = heavy(directory.path(), "large", mebibytes << 20);
-    let passes = |what: &str, here: &Path, arguments: &[&str]| {
+    let assert_streams = |what: &str, work_dir: &Path, arguments: &[&str]| {
         let all: Vec<&Process> = fleet.routers.iter().chain(&fleet.agents).collect();
         for process in &all {
-            forget_peak(process);
+            reset_peak(process);
         }
         let before: Vec<u64> = all.iter().map(|process| peak(process)).collect();
-        let began = Instant::now();
-        let output = client_by(Path::new("git"), secs(1_200), here, arguments);
-        assert!(output.status.success(), "{}", said(&output));
-        let took = began.elapsed();
-        let more: Vec<u64> = all.iter().zip(before).map(|(one, before)| peak(one) - before).collect();
+        let started = Instant::now();
+        let output = git_client_with(Path::new("git"), secs(1_200), work_dir, arguments);
+        assert!(output.status.success(), "{}", output_text(&output));
+        let took = started.elapsed();
+        let growth: Vec<u64> = all.iter().zip(before).map(|(one, before)| peak(one) - before).collect();
         println!(
-            "{what} of {mebibytes} MiB took {took:.1?}; the router and its agents held {more:?} MiB more"
+            "{what} of {mebibytes} MiB took {took:.1?}; router and agent memory grew by {growth:?} MiB"
         );
-        assert!(more.iter().all(|more| *more < ROOM), "{more:?}");
+        assert!(growth.iter().all(|growth| *growth < MAX_GROWTH_MIB), "{growth:?}");
     };
-    passes("a push", &large, &["push", "-q", &url, "main:refs/heads/large"]);
-    passes(
+    assert_streams("a push", &large, &["push", "-q", &url, "main:refs/heads/large"]);
+    assert_streams(
         "a clone",
         directory.path(),
         &["clone", "-q", "--bare", "--single-branch", "-b", "large", &url, "clone"],

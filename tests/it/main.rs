@@ -1,4 +1,4 @@
-//! The whole program, as processes, on real repositories.
+//! Integration tests that run the full program as processes on real repositories.
 
 #![allow(
     clippy::expect_used,
@@ -17,28 +17,28 @@ mod busy;
 mod commands;
 mod conformance;
 mod corruption;
-mod death;
+mod crashes;
 mod differential;
 mod disks;
 mod drain;
 mod dulwich;
-mod edits;
-mod files;
+mod goal_edits;
+mod goal_files;
 mod framing;
-mod gits;
-mod hangup;
+mod git_versions;
+mod sighup;
 mod heal;
 mod large;
-mod many;
-mod pages;
-mod policy;
+mod multi_process;
+mod web_ui;
+mod pre_receive;
 mod ports;
 mod postgres;
 mod push;
 mod reads;
 mod redis;
-mod references;
-mod refusals;
+mod ref_updates;
+mod usage_errors;
 mod relapse;
 mod removal;
 mod repairs;
@@ -46,15 +46,15 @@ mod restore;
 mod resume;
 mod router;
 mod scrub;
-mod seats;
-mod settling;
+mod concurrent_pushes;
+mod push_recovery;
 mod soak;
-mod split;
-mod storm;
+mod takeover;
+mod chaos;
 #[path = "../support/mod.rs"]
 mod support;
 mod tls;
 #[cfg(feature = "otlp")]
 mod traces;
-mod trials;
+mod goal_commands;
 mod under_load;

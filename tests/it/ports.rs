@@ -1,11 +1,11 @@
-//! The ports that tests are given are theirs, whatever other tests do meanwhile.
+//! Checks that port allocation is safe while other tests spawn processes.
 
 use crate::support::port::{free_port, is_free};
 use std::net::TcpListener;
 use std::process::Command;
 
 #[test]
-fn asking_whether_a_port_is_free_does_not_take_it_while_processes_are_started() {
+fn port_probe_does_not_leak_into_child_processes() {
     let port = free_port();
     std::thread::scope(|scope| {
         let starting = scope.spawn(|| {
@@ -17,6 +17,6 @@ fn asking_whether_a_port_is_free_does_not_take_it_while_processes_are_started() 
             assert!(is_free(port));
         }
     });
-    let _listener = TcpListener::bind(("127.0.0.1", port)).expect("it is free");
+    let _listener = TcpListener::bind(("127.0.0.1", port)).expect("the port should be free");
     assert!(!is_free(port));
 }

@@ -1,13 +1,13 @@
-//! PostgreSQL is restarted, loses its sessions, turns read-only, hangs, fails over and is slow: health says what is
-//! wrong within ten seconds, and work goes on by itself soon after its return.
+//! PostgreSQL restarts, dropped sessions, read-only mode, hangs, failover and latency. Health must
+//! report each problem within ten seconds, and work must resume automatically.
 
-use crate::router::{client, said};
-use crate::support::fleet::Fleet;
+use crate::router::{git_client, output_text};
+use crate::support::fleet::TestFleet;
 use crate::support::history;
-use crate::support::postgres::Server;
-use crate::support::proxy::Proxy;
+use crate::support::postgres::PostgresServer;
+use crate::support::proxy::DelayProxy;
 use crate::support::source::small;
-use crate::support::{promised, secs, until};
+use crate::support::{scaled_timeout, secs, wait_until};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
@@ -16,140 +16,142 @@ use trued::database::Database;
 const SETTINGS: &str = "[goals]\nschedule = \"*/3 * * * * *\"\n[worker]\nlease = \"15s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
 
-/// Health says what is wrong within this.
-const NOTICED: Duration = secs(10);
+/// Time limit for health to report a problem.
+const DETECTION_TIMEOUT: Duration = secs(10);
 
-/// A goal is evaluated again within this.
-const GOES_ON: Duration = secs(10);
-/// From then on until a repair is done: an evaluation, a dispatch round, a worker that is back, and the copy itself.
-const REPAIRED: Duration = secs(20);
+/// Time limit for goal evaluation to resume.
+const RESUME_TIMEOUT: Duration = secs(10);
+/// Further time limit for a repair: evaluation, dispatch, worker reconnection and the transfer.
+const REPAIR_TIMEOUT: Duration = secs(20);
 
-// Case 22: after a failover the service went on with read-only sessions, and its health stayed green.
+// Case 22: in another system, the service kept read-only sessions after a failover while reporting
+// healthy.
 #[test]
-fn whatever_happens_to_postgresql_it_is_said_and_work_goes_on_without_a_restart() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let Some(mut primary) = Server::start(directory.path(), &[]) else {
+fn database_outages_are_reported_and_work_resumes() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(mut primary) = PostgresServer::start(directory.path(), &[]) else {
         return eprintln!("skipped: no PostgreSQL server is installed");
     };
     let mut standby = primary.standby(directory.path(), &["hot_standby=on"]);
-    let place = directory.path().join("fleet");
-    std::fs::create_dir(&place).expect("a directory");
+    let dir = directory.path().join("fleet");
+    std::fs::create_dir(&dir).expect("create directory");
     let url = format!("postgres://postgres@127.0.0.1:{},127.0.0.1:{}/trued", primary.port, standby.port);
-    let mut fleet = Fleet::start(&place, &url, 4, SETTINGS);
+    let mut fleet = TestFleet::start(&dir, &url, 4, SETTINGS);
     fleet.start_worker();
-    let sources = place.join("sources");
+    let sources = dir.join("sources");
     for n in 0..6 {
         small(&sources, &format!("r{n}"), 2);
     }
-    fleet.done(&["repo", "import", sources.to_str().expect("text")]);
-    fleet.met(60);
+    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
+    fleet.wait_until_goals_met(60);
     let (router, _) = fleet.add_router("rt-1", &[]);
-    says_that_pushes_are_at_risk(&fleet);
+    assert_warns_of_async_replication(&fleet);
 
     primary.stop();
-    health(&fleet, Some("read-only"));
-    primary.again();
-    goes_on(&fleet, "restarted", 0);
+    wait_for_database_health(&fleet, Some("read-only"));
+    primary.launch();
+    assert_work_resumes(&fleet, "restarted", 0);
 
-    primary.ask(
+    primary.query(
         "postgres",
         "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE datname = 'trued'",
     );
-    goes_on(&fleet, "all sessions ended", 1);
+    assert_work_resumes(&fleet, "all sessions ended", 1);
 
-    primary.ask("postgres", "ALTER SYSTEM SET default_transaction_read_only = on");
-    primary.ask("postgres", "SELECT pg_reload_conf()");
-    health(&fleet, Some("read-only"));
-    refuses_pushes(&router, &sources.join("r5"));
-    std::thread::sleep(secs(read_only_for()));
-    primary.ask("postgres", "ALTER SYSTEM RESET default_transaction_read_only");
-    primary.ask("postgres", "SELECT pg_reload_conf()");
-    goes_on(&fleet, "read-only for a while", 2);
+    primary.query("postgres", "ALTER SYSTEM SET default_transaction_read_only = on");
+    primary.query("postgres", "SELECT pg_reload_conf()");
+    wait_for_database_health(&fleet, Some("read-only"));
+    assert_pushes_rejected(&router, &sources.join("r5"));
+    std::thread::sleep(secs(read_only_secs()));
+    primary.query("postgres", "ALTER SYSTEM RESET default_transaction_read_only");
+    primary.query("postgres", "SELECT pg_reload_conf()");
+    assert_work_resumes(&fleet, "read-only for a while", 2);
 
     primary.pause(true);
-    health(&fleet, Some("read-only"));
+    wait_for_database_health(&fleet, Some("read-only"));
     primary.pause(false);
-    goes_on(&fleet, "hung", 3);
+    assert_work_resumes(&fleet, "hung", 3);
 
-    standby_has_all(&primary);
+    wait_for_standby(&primary);
     primary.stop();
-    health(&fleet, Some("read-only"));
+    wait_for_database_health(&fleet, Some("read-only"));
     standby.promote();
-    goes_on(&fleet, "failed over", 4);
+    assert_work_resumes(&fleet, "failed over", 4);
     standby.stop();
-    health(&fleet, Some("does not answer"));
-    standby.again();
-    goes_on(&fleet, "the other one restarted", 5);
+    wait_for_database_health(&fleet, Some("does not answer"));
+    standby.launch();
+    assert_work_resumes(&fleet, "promoted standby restarted", 5);
 
-    fleet.met(60);
+    fleet.wait_until_goals_met(60);
     let all = history::attempts(&standby.url());
-    history::assert_one_at_a_time(&all);
+    history::assert_no_overlapping_attempts(&all);
 }
 
-// Every commit waits, while each question is answered as fast as ever.
+// Commits block while reads stay fast.
 #[test]
-fn writes_that_wait_for_a_standby_that_is_gone_are_said_and_go_on_without_a_restart() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(directory.path(), &[]) else {
+fn missing_synchronous_standby_is_reported_and_recovers() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(server) = PostgresServer::start(directory.path(), &[]) else {
         return eprintln!("skipped: no PostgreSQL server is installed");
     };
-    let place = directory.path().join("fleet");
-    std::fs::create_dir(&place).expect("a directory");
-    let fleet = Fleet::start(&place, &server.url(), 3, SETTINGS);
-    health(&fleet, None);
-    server.ask("postgres", "ALTER SYSTEM SET synchronous_standby_names = 'gone'");
-    server.ask("postgres", "SELECT pg_reload_conf()");
-    health(&fleet, Some("synchronous standby"));
-    server.ask("postgres", "ALTER SYSTEM RESET synchronous_standby_names");
-    server.ask("postgres", "SELECT pg_reload_conf()");
-    health(&fleet, None);
+    let dir = directory.path().join("fleet");
+    std::fs::create_dir(&dir).expect("create directory");
+    let fleet = TestFleet::start(&dir, &server.url(), 3, SETTINGS);
+    wait_for_database_health(&fleet, None);
+    server.query("postgres", "ALTER SYSTEM SET synchronous_standby_names = 'gone'");
+    server.query("postgres", "SELECT pg_reload_conf()");
+    wait_for_database_health(&fleet, Some("synchronous standby"));
+    server.query("postgres", "ALTER SYSTEM RESET synchronous_standby_names");
+    server.query("postgres", "SELECT pg_reload_conf()");
+    wait_for_database_health(&fleet, None);
 }
 
-/// A minute where there is time, else long enough for everybody to notice.
-fn read_only_for() -> u64 {
+/// Seconds to stay read-only: 60 with `TRUED_TEST_LONG`, otherwise just long enough for all
+/// components to notice.
+fn read_only_secs() -> u64 {
     std::env::var("TRUED_TEST_LONG").map_or(5, |_| 60)
 }
 
-/// Before anything is sent, and with the reason.
-fn refuses_pushes(router: &str, source: &Path) {
+/// Waits until pushes are rejected up front, with the reason.
+fn assert_pushes_rejected(router: &str, source: &Path) {
     let url = format!("http://{router}/r5.git");
-    until("a push is refused with the reason", promised(NOTICED), || {
-        let output = client(source, &["push", "-q", &url, "main:refs/heads/new"]);
-        let words = said(&output);
-        if words.contains("the database takes no writes") { Ok(()) } else { Err(words) }
+    wait_until("a push is rejected with the reason", scaled_timeout(DETECTION_TIMEOUT), || {
+        let output = git_client(source, &["push", "-q", &url, "main:refs/heads/new"]);
+        let message = output_text(&output);
+        if message.contains("the database takes no writes") { Ok(()) } else { Err(message) }
     });
 }
 
-fn says_that_pushes_are_at_risk(fleet: &Fleet) {
-    until("status says that a failover may lose pushes", secs(30), || {
-        let said = fleet.done_or_open(&["status"]).split_whitespace().collect::<Vec<_>>().join(" ");
-        let good = said.contains("CAN BE LOST") && said.contains("synchronous_standby_names is empty");
-        if good { Ok(()) } else { Err(said) }
+fn assert_warns_of_async_replication(fleet: &TestFleet) {
+    wait_until("status warns that a failover may lose pushes", secs(30), || {
+        let reported = fleet.run_unchecked(&["status"]).split_whitespace().collect::<Vec<_>>().join(" ");
+        let ok = reported.contains("CAN BE LOST") && reported.contains("synchronous_standby_names is empty");
+        if ok { Ok(()) } else { Err(reported) }
     });
 }
 
-/// The code `SQL_AWAY` with this word in its sentence; none: it is not raised.
-fn health(fleet: &Fleet, word: Option<&str>) {
-    let asked = Instant::now();
-    until(&format!("health says {word:?}"), promised(NOTICED), || {
+/// Waits until `SQL_AWAY` is raised with this text in its message, or until it clears if `None`.
+fn wait_for_database_health(fleet: &TestFleet, fragment: Option<&str>) {
+    let started = Instant::now();
+    wait_until(&format!("health reports {fragment:?}"), scaled_timeout(DETECTION_TIMEOUT), || {
         let status = fleet.json(&["status"]);
         let details = status["health"]["details"].as_array().expect("details");
-        let said =
-            details.iter().find(|one| one["code"] == "SQL_AWAY").and_then(|one| one["sentence"].as_str());
-        let good = match (word, said) {
-            (Some(word), Some(said)) => said.contains(word),
+        let reported =
+            details.iter().find(|detail| detail["code"] == "SQL_AWAY").and_then(|detail| detail["sentence"].as_str());
+        let ok = match (fragment, reported) {
+            (Some(fragment), Some(reported)) => reported.contains(fragment),
             (None, None) => true,
             _ => false,
         };
-        if good { Ok(()) } else { Err(format!("{status:#}")) }
+        if ok { Ok(()) } else { Err(format!("{status:#}")) }
     });
-    eprintln!("health said {word:?} after {:?}", asked.elapsed());
+    eprintln!("health reported {fragment:?} after {:?}", started.elapsed());
 }
 
-/// Health is good again, a goal is evaluated, and a repair is done.
-fn goes_on(fleet: &Fleet, after: &str, repository: usize) {
+/// Asserts that health recovers, a goal is evaluated and a repair completes.
+fn assert_work_resumes(fleet: &TestFleet, after: &str, repository: usize) {
     let (returned, since) = (Instant::now(), trued::clock::now());
-    until(&format!("{after}: goals are evaluated again"), promised(GOES_ON), || {
+    wait_until(&format!("{after}: goals are evaluated again"), scaled_timeout(RESUME_TIMEOUT), || {
         let status = fleet.json(&["status"]);
         let goals = status["goals"].as_array().expect("goals").iter();
         let latest = goals
@@ -159,24 +161,24 @@ fn goes_on(fleet: &Fleet, after: &str, repository: usize) {
         if latest.is_some_and(|at| at > since) {
             Ok(())
         } else {
-            Err(format!("{status:#}\n{}", fleet.said()))
+            Err(format!("{status:#}\n{}", fleet.logs()))
         }
     });
     eprintln!("{after}: a goal was evaluated after {:?}", returned.elapsed());
-    health(fleet, None);
+    wait_for_database_health(fleet, None);
     let name = format!("r{repository}");
-    fleet.done(&["repo", "set-replicas", &name, "4"]);
-    until(&format!("{after}: {name} has four copies"), promised(REPAIRED), || {
-        let copies = fleet.copies(&name);
-        let good = copies.iter().filter(|copy| copy.state == "live" && copy.in_sync).count();
-        if good == 4 { Ok(()) } else { Err(format!("{copies:?}\n{}", fleet.said())) }
+    fleet.run_ok(&["repo", "set-replicas", &name, "4"]);
+    wait_until(&format!("{after}: {name} has four replicas"), scaled_timeout(REPAIR_TIMEOUT), || {
+        let replicas = fleet.replicas(&name);
+        let ok = replicas.iter().filter(|replica| replica.state == "live" && replica.in_sync).count();
+        if ok == 4 { Ok(()) } else { Err(format!("{replicas:?}\n{}", fleet.logs())) }
     });
 }
 
-/// The standby is asynchronous: what it lacks would be lost, which is said elsewhere and not what is tested here.
-fn standby_has_all(primary: &Server) {
-    until("the standby has all", secs(20), || {
-        let behind = primary.ask(
+/// Waits for the asynchronous standby to catch up. Data loss on failover is not under test here.
+fn wait_for_standby(primary: &PostgresServer) {
+    wait_until("the standby has caught up", secs(20), || {
+        let behind = primary.query(
             "postgres",
             "SELECT count(*) FROM pg_stat_replication WHERE replay_lsn >= pg_current_wal_lsn() - 100000",
         );
@@ -185,51 +187,52 @@ fn standby_has_all(primary: &Server) {
 }
 
 #[test]
-fn a_slow_database_slows_dispatch_by_itself_and_the_pace_comes_back_in_steps() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(directory.path(), &[]) else {
+fn slow_database_throttles_dispatch_and_recovers_gradually() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(server) = PostgresServer::start(directory.path(), &[]) else {
         return eprintln!("skipped: no PostgreSQL server is installed");
     };
-    let proxy = Proxy::before(format!("127.0.0.1:{}", server.port), "127.0.0.1");
-    let place = directory.path().join("fleet");
-    std::fs::create_dir(&place).expect("a directory");
+    let proxy = DelayProxy::start(format!("127.0.0.1:{}", server.port), "127.0.0.1");
+    let dir = directory.path().join("fleet");
+    std::fs::create_dir(&dir).expect("create directory");
     let url = format!("postgres://postgres@127.0.0.1:{}/trued", proxy.port);
-    let mut fleet = Fleet::start(&place, &url, 3, SETTINGS);
+    let mut fleet = TestFleet::start(&dir, &url, 3, SETTINGS);
     fleet.start_worker();
     proxy.delay(200);
-    let low = pace_becomes(&fleet, secs(40), |pace| pace <= 25);
-    let said = fleet.done_or_open(&["status"]);
-    assert!(said.contains("BRAKE       sql holds dispatch and evaluation at"), "{said}");
+    let low = wait_for_rate(&fleet, secs(40), |rate| rate <= 25);
+    let reported = fleet.run_unchecked(&["status"]);
+    assert!(reported.contains("BRAKE       sql holds dispatch and evaluation at"), "{reported}");
     proxy.delay(0);
-    let back = pace_becomes(&fleet, secs(180), |pace| pace == 100);
-    assert!(low.iter().any(|pace| *pace < 100), "{low:?}");
-    assert!(back.len() >= 4, "in steps: {back:?}");
+    let back = wait_for_rate(&fleet, secs(180), |rate| rate == 100);
+    assert!(low.iter().any(|rate| *rate < 100), "{low:?}");
+    assert!(back.len() >= 4, "the rate should recover in steps: {back:?}");
 }
 
-/// Distinct values of the pace until it is as wanted.
-fn pace_becomes(fleet: &Fleet, within: Duration, good: impl Fn(i64) -> bool) -> Vec<i64> {
-    let mut seen: Vec<i64> = Vec::new();
-    until("the pace is as wanted", within, || {
+/// Waits until the dispatch rate satisfies the predicate and returns the successive values
+/// observed.
+fn wait_for_rate(fleet: &TestFleet, timeout: Duration, ok: impl Fn(i64) -> bool) -> Vec<i64> {
+    let mut observed: Vec<i64> = Vec::new();
+    wait_until("the dispatch rate reaches the target", timeout, || {
         let status = fleet.json(&["status"]);
-        let pace = status["pressure"]["pace"].as_i64().unwrap_or(100);
-        if seen.last() != Some(&pace) {
-            seen.push(pace);
+        let rate = status["pressure"]["pace"].as_i64().unwrap_or(100);
+        if observed.last() != Some(&rate) {
+            observed.push(rate);
         }
-        if good(pace) { Ok(()) } else { Err(format!("{seen:?}\n{status:#}")) }
+        if ok(rate) { Ok(()) } else { Err(format!("{observed:?}\n{status:#}")) }
     });
-    seen
+    observed
 }
 
-// Sessions that are there outlive the change; new ones are refused until the file has it too.
+// Existing sessions survive the password change. New ones fail until the file is updated.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_changed_password_is_taken_from_its_file_without_a_restart() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let Some(server) = Server::start(directory.path(), &[]) else {
+async fn password_file_is_reloaded_without_restart() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let Some(server) = PostgresServer::start(directory.path(), &[]) else {
         return eprintln!("skipped: no PostgreSQL server is installed");
     };
-    server.ask("postgres", "CREATE ROLE asker LOGIN PASSWORD 'old'");
+    server.query("postgres", "CREATE ROLE asker LOGIN PASSWORD 'old'");
     server.write("pg_hba.conf", "host all asker all scram-sha-256\nhost all all all trust\n");
-    server.ask("postgres", "SELECT pg_reload_conf()");
+    server.query("postgres", "SELECT pg_reload_conf()");
     let url = |password: &str| format!("postgres://asker:{password}@127.0.0.1:{}/trued", server.port);
     while Database::open(&url("wrong")).await.is_ok() {
         tokio::time::sleep(Duration::from_millis(100)).await;
@@ -237,26 +240,26 @@ async fn a_changed_password_is_taken_from_its_file_without_a_restart() {
     let file = directory.path().join("password");
     std::fs::write(&file, "old\n").expect("written");
     let db = Database::open(&url("old")).await.expect("opened");
-    db.follow_password(file.clone());
+    db.set_password_file(file.clone());
     let stop = CancellationToken::new();
     let changing = async {
-        server.ask("postgres", "ALTER ROLE asker PASSWORD 'new'");
+        server.query("postgres", "ALTER ROLE asker PASSWORD 'new'");
         let end = "SELECT count(pg_terminate_backend(pid)) FROM pg_stat_activity WHERE usename = 'asker'";
-        server.ask("postgres", end);
-        until_standing(&db, |trouble| trouble.is_some_and(|why| why.contains("password"))).await;
+        server.query("postgres", end);
+        wait_for_pool_health(&db, |problem| problem.is_some_and(|why| why.contains("password"))).await;
         std::fs::write(&file, "new\n").expect("written");
-        until_standing(&db, |trouble| trouble.is_none()).await;
+        wait_for_pool_health(&db, |problem| problem.is_none()).await;
         db.schema().await.expect("asked");
         stop.cancel();
     };
-    tokio::join!(db.keep(stop.clone()), changing);
+    tokio::join!(db.run_monitor(stop.clone()), changing);
     db.close().await;
 }
 
-async fn until_standing(db: &Database, is_so: impl Fn(Option<String>) -> bool) {
-    let began = Instant::now();
-    while !is_so(db.standing().trouble()) {
-        assert!(began.elapsed() < secs(30), "{:?}", db.standing().trouble());
+async fn wait_for_pool_health(db: &Database, predicate: impl Fn(Option<String>) -> bool) {
+    let started = Instant::now();
+    while !predicate(db.health().problem()) {
+        assert!(started.elapsed() < secs(30), "{:?}", db.health().problem());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

@@ -1,10 +1,11 @@
-//! Reads through a router: bad requests, corrupt replicas, pausing clients, archives and hidden refs.
+//! Reads through a router: bad requests, corrupt replicas, pausing clients, archives and hidden
+//! refs.
 
-use crate::references::post;
-use crate::router::{client, clone_url, done, said};
-use crate::support::source::{git, git_passes, heavy, small};
-use crate::support::up::{Up, are_whole};
-use crate::support::{secs, until};
+use crate::ref_updates::post;
+use crate::router::{git_client, clone_url, git_client_ok, output_text};
+use crate::support::source::{git, git_succeeds, heavy, small};
+use crate::support::up::{LocalFleet, check_healthy};
+use crate::support::{secs, wait_until};
 use serde_json::json;
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
@@ -13,8 +14,8 @@ use std::path::Path;
 const V2: &str = "Git-Protocol: version=2\r\n";
 
 /// Imports a repository named `thing` and returns its URL.
-fn import(up: &Up, source: &Path) -> String {
-    up.done(&["repo", "import", source.to_str().unwrap()]);
+fn import(up: &LocalFleet, source: &Path) -> String {
+    up.run_ok(&["repo", "import", source.to_str().unwrap()]);
     clone_url(up, "thing")
 }
 
@@ -49,13 +50,13 @@ fn response(mut stream: TcpStream) -> String {
 
 #[test]
 fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
-    let up = Up::start(&[]);
+    let up = LocalFleet::start(&[]);
     let source = small(&up.sources(), "thing", 2);
     let (url, tip) = (import(&up, &source), git(&source, &["rev-parse", "main"]));
     for version in ["protocol.version=0", "protocol.version=2"] {
         let output =
-            client(up.directory.path(), &["-c", version, "clone", "--shallow-since=@4000000000 +0000", &url]);
-        assert!(said(&output).contains("no commits selected for shallow requests"), "{}", said(&output));
+            git_client(up.directory.path(), &["-c", version, "clone", "--shallow-since=@4000000000 +0000", &url]);
+        assert!(output_text(&output).contains("no commits selected for shallow requests"), "{}", output_text(&output));
     }
     assert!(up.metrics().contains("read_tries_total{outcome=\"git-failed\"} 2\n"), "{}", up.metrics());
     let check = |headers: &str, body: &[u8], expected: &str| {
@@ -84,24 +85,24 @@ fn bad_requests_get_gits_reason_and_do_not_affect_the_fleet() {
         check(&gzip, &vec![b'z'; 2 << 20], "not valid gzip");
     }
     let metrics = up.metrics();
-    for tries in metrics.lines().filter(|line| line.starts_with("trued_router_read_tries_total")) {
-        assert!(tries.contains("\"begun\"") || tries.contains("\"git-"), "{tries}");
+    for sample in metrics.lines().filter(|line| line.starts_with("trued_router_read_tries_total")) {
+        assert!(sample.contains("\"begun\"") || sample.contains("\"git-"), "{sample}");
     }
     assert!(metrics.contains("trued_router_fileservers_offline 0"), "{metrics}");
-    assert!(!up.said().contains("replica flagged"), "{}", up.said());
-    done(up.directory.path(), &["clone", "-q", &url]);
+    assert!(!up.logs().contains("replica flagged"), "{}", up.logs());
+    git_client_ok(up.directory.path(), &["clone", "-q", &url]);
 }
 
 #[test]
 fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
-    let up = Up::start(&[]);
+    let up = LocalFleet::start(&[]);
     let source = heavy(&up.sources(), "thing", 1 << 20);
     std::fs::write(source.join("z"), "the last object in the pack\n").unwrap();
     git(&source, &["add", "z"]);
     git(&source, &["commit", "-q", "--amend", "-m", "two files"]);
     let url = import(&up, &source);
-    up.met(60);
-    let replica = up.copies("thing").remove(0).path;
+    up.wait_until_goals_met(60);
+    let replica = up.replicas("thing").remove(0).path;
     let mut files =
         std::fs::read_dir(replica.join("objects/pack")).unwrap().map(|entry| entry.unwrap().path());
     let pack = files.find(|path| path.extension().is_some_and(|extension| extension == "pack")).unwrap();
@@ -112,30 +113,31 @@ fn a_replica_that_fails_mid_stream_is_avoided_and_repaired() {
     std::os::unix::fs::FileExt::write_all_at(&file, b"rot", metadata.len() - 30).unwrap();
     file.set_modified(metadata.modified().unwrap()).unwrap();
 
-    // An archive inflates each object on the server. A clone would copy the corrupt bytes and fail on the client.
+    // An archive inflates each object on the server. A clone would copy the corrupt bytes and fail
+    // on the client.
     let download = || response(send(&url, "upload-archive", V2, &packets("argument main|0000")));
     let complete = || download().contains("the last object in the pack");
-    until(
+    wait_until(
         "a read reaches the corrupt replica",
         secs(60),
-        || if complete() { Err(up.said()) } else { Ok(()) },
+        || if complete() { Err(up.logs()) } else { Ok(()) },
     );
-    assert!((0..5).all(|_| complete()), "later reads use another replica: {}", up.said());
-    until("the replica is repaired", secs(120), || {
-        let replicas = up.copies("thing");
-        are_whole(&replicas, &source)?;
-        if replicas.iter().all(|one| git_passes(&one.path, &["fsck", "--full"])) {
+    assert!((0..5).all(|_| complete()), "later reads use another replica: {}", up.logs());
+    wait_until("the replica is repaired", secs(120), || {
+        let replicas = up.replicas("thing");
+        check_healthy(&replicas, &source)?;
+        if replicas.iter().all(|candidate| git_succeeds(&candidate.path, &["fsck", "--full"])) {
             Ok(())
         } else {
-            Err(up.said())
+            Err(up.logs())
         }
     });
-    assert!(up.said().contains("read test failed"), "{}", up.said());
+    assert!(up.logs().contains("read test failed"), "{}", up.logs());
 }
 
 #[test]
 fn a_client_that_pauses_receives_the_whole_pack() {
-    let up = Up::start(&[]);
+    let up = LocalFleet::start(&[]);
     let source = heavy(&up.sources(), "thing", 30 << 20);
     let request = packets(&format!("want {} side-band-64k|0000|done", git(&source, &["rev-parse", "main"])));
     let mut stream = send(&import(&up, &source), "upload-pack", "", &request);
@@ -148,7 +150,7 @@ fn a_client_that_pauses_receives_the_whole_pack() {
 
 #[test]
 fn archives_contain_repository_files_only() {
-    let up = Up::start(&[]);
+    let up = LocalFleet::start(&[]);
     let url = import(&up, &small(&up.sources(), "thing", 1));
     for (arguments, expected) in [
         ("argument main", "thing 0\n"),
@@ -168,27 +170,27 @@ fn archives_contain_repository_files_only() {
 fn hidden_refs_are_invisible_to_clients_and_still_replicated() {
     let config = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(config.path(), "[router]\nhide_refs = \"refs/pull/ !refs/pull/open\"\n").unwrap();
-    let up = Up::start(&["--config", config.path().to_str().unwrap()]);
+    let up = LocalFleet::start(&["--config", config.path().to_str().unwrap()]);
     let source = small(&up.sources(), "thing", 1);
     let hidden = git(&source, &["commit-tree", "-m", "hidden", "main^{tree}"]);
     git(&source, &["update-ref", "refs/pull/1", &hidden]);
     git(&source, &["update-ref", "refs/pull/open", "main"]);
     let url = import(&up, &source);
     for version in ["protocol.version=0", "protocol.version=1", "protocol.version=2"] {
-        let listed = done(&source, &["-c", version, "ls-remote", &url]);
+        let listed = git_client_ok(&source, &["-c", version, "ls-remote", &url]);
         assert!(listed.contains("refs/pull/open") && !listed.contains("refs/pull/1"), "{version}: {listed}");
     }
     for (refspec, action) in [("+main:refs/pull/1", "updating"), (":refs/pull/1", "deleting")] {
-        let output = said(&client(&source, &["push", &url, refspec]));
+        let output = output_text(&git_client(&source, &["push", &url, refspec]));
         assert!(output.contains(&format!("deny {action} a hidden ref")), "{output}");
     }
-    done(up.directory.path(), &["clone", "-q", "--mirror", &url, "mirror"]);
-    done(&up.directory.path().join("mirror"), &["push", "--mirror", &url]);
+    git_client_ok(up.directory.path(), &["clone", "-q", "--mirror", &url, "mirror"]);
+    git_client_ok(&up.directory.path().join("mirror"), &["push", "--mirror", &url]);
 
     let change = json!({ "changes": [{ "name": "refs/pull/2", "old": null, "new": hidden }] });
     let (status, result) = post(&up, "/api/v1/repositories/thing/references", &change);
     assert!(status == 200 && result["changes"][0]["refused"].is_null(), "{result:#}");
     git(&source, &["update-ref", "refs/pull/2", &hidden]);
-    git(&up.copies("thing")[0].path, &["update-ref", "-d", "refs/pull/1"]);
-    until("every replica has the hidden refs", secs(120), || are_whole(&up.copies("thing"), &source));
+    git(&up.replicas("thing")[0].path, &["update-ref", "-d", "refs/pull/1"]);
+    wait_until("every replica has the hidden refs", secs(120), || check_healthy(&up.replicas("thing"), &source));
 }

@@ -1,17 +1,17 @@
-//! Redis is flushed, killed, paused, full, and not there at all: the same findings are repaired, nothing twice,
-//! and at most a sweep later.
+//! Redis is flushed, killed, paused, full or absent. Every finding is still repaired exactly once,
+//! at most one poll interval later.
 
-use crate::push::work;
-use crate::router::done;
-use crate::support::engine::{Engine, postgres_server};
-use crate::support::fleet::Fleet;
-use crate::support::history::{self, Ended};
+use crate::push::clone_with_commit;
+use crate::router::git_client_ok;
+use crate::support::engine::{TestDatabase, postgres_server};
+use crate::support::fleet::TestFleet;
+use crate::support::history::{self, FinishedAttempt};
 use crate::support::redis::Redis;
 use crate::support::source::{references, small};
-use crate::support::{promised, secs, until, until_or_tell};
+use crate::support::{scaled_timeout, secs, wait_until, wait_until_with_diagnostics};
 
-/// A sweep that is long enough to be told from a reminder.
-const SWEEP_MS: i64 = 12_000;
+/// A poll interval long enough to distinguish polling from notifications.
+const POLL_INTERVAL_MS: i64 = 12_000;
 
 fn settings(redis: &Redis) -> String {
     format!(
@@ -20,180 +20,184 @@ fn settings(redis: &Redis) -> String {
     )
 }
 
-// What the queue loses, goals and sweeps find again. Case 19: an attempt whose row was made, and whose reminder then was
-// lost, once blocked its repository for ever.
+// Goals and polling rediscover whatever the queue loses. Case 19: an attempt whose notification was
+// lost once blocked its repository permanently.
 #[test]
-fn whatever_happens_to_redis_each_finding_is_repaired_once_and_at_most_a_sweep_later() {
-    let Some(mut redis) = Redis::place() else { return eprintln!("skipped: no redis-server is installed") };
-    let directory = tempfile::tempdir().expect("a directory");
+fn redis_failures_delay_repairs_by_at_most_one_poll() {
+    let Some(mut redis) = Redis::prepare() else { return eprintln!("skipped: no redis-server is installed") };
+    let directory = tempfile::tempdir().expect("create directory");
     let engine = match postgres_server() {
-        Some(server) => Engine::postgres(&server, "redis"),
-        None => Engine::sqlite(directory.path()),
+        Some(server) => TestDatabase::postgres(&server, "redis"),
+        None => TestDatabase::sqlite(directory.path()),
     };
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 4, &settings(&redis));
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 4, &settings(&redis));
     fleet.start_worker();
     let sources = directory.path().join("sources");
     for n in 0..7 {
         small(&sources, &format!("r{n}"), 2);
     }
-    fleet.done(&["repo", "import", sources.to_str().expect("text")]);
+    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
 
-    redis_is_away(&fleet, true);
-    let absent = one_more_copy(&fleet, "r0");
+    wait_for_redis_down(&fleet, true);
+    let absent = add_replica(&fleet, "r0");
     redis.start();
-    redis_is_away(&fleet, false);
-    a_worker_listens(&redis);
-    let reminded = one_more_copy(&fleet, "r1");
-    // Nothing runs that would be taken for lost.
-    fleet.met(60);
+    wait_for_redis_down(&fleet, false);
+    wait_for_worker_connection(&redis);
+    let notified = add_replica(&fleet, "r1");
+    // Let running attempts finish so that pausing the worker does not lose one.
+    fleet.wait_until_goals_met(60);
     fleet.workers[0].signal("STOP");
-    listening(&redis, 0);
-    let (mut woken, failed) = (0, deliveries_failed(&fleet));
-    let flushed = one_more_copy_while(&fleet, "r2", || {
-        woken = loses_its_reminder(&redis, &fleet, failed);
+    wait_for_blocked_workers(&redis, 0);
+    let (mut resumed_at, failed) = (0, deliveries_failed(&fleet));
+    let flushed = add_replica_while(&fleet, "r2", || {
+        resumed_at = flush_pending_notification(&redis, &fleet, failed);
     });
-    redis.done("CLIENT PAUSE 6000 ALL");
-    let paused = one_more_copy(&fleet, "r3");
-    until("the pause is over", secs(20), || redis.ask("PING").map(drop).ok_or_else(String::new));
-    redis.done("CONFIG SET maxmemory 1");
-    redis_is_away(&fleet, true);
-    let full = one_more_copy(&fleet, "r4");
-    redis.done("CONFIG SET maxmemory 0");
-    redis_is_away(&fleet, false);
+    redis.send_ok("CLIENT PAUSE 6000 ALL");
+    let paused = add_replica(&fleet, "r3");
+    wait_until("the pause is over", secs(20), || redis.send("PING").map(drop).ok_or_else(String::new));
+    redis.send_ok("CONFIG SET maxmemory 1");
+    wait_for_redis_down(&fleet, true);
+    let full = add_replica(&fleet, "r4");
+    redis.send_ok("CONFIG SET maxmemory 0");
+    wait_for_redis_down(&fleet, false);
     redis.kill();
-    let killed = one_more_copy(&fleet, "r5");
+    let killed = add_replica(&fleet, "r5");
     redis.start();
-    redis_is_away(&fleet, false);
-    a_worker_listens(&redis);
-    let again = one_more_copy(&fleet, "r6");
+    wait_for_redis_down(&fleet, false);
+    wait_for_worker_connection(&redis);
+    let again = add_replica(&fleet, "r6");
 
-    for (what, ended) in [("reminded", &reminded), ("after a restart", &again)] {
-        assert!(waited(ended) < SWEEP_MS / 2, "{what}: a reminder is quicker than a sweep: {ended:?}");
+    for (what, finished) in [("reminded", &notified), ("after a restart", &again)] {
+        assert!(queue_time_ms(finished) < POLL_INTERVAL_MS / 2, "{what}: a notification should be faster than polling: {finished:?}");
     }
-    let after = flushed.started_at.unwrap_or(flushed.finished_at) - woken;
-    let latest = SWEEP_MS * 5 / 4 + i64::try_from(promised(secs(2)).as_millis()).expect("seconds");
-    assert!(after <= latest, "flushed: at most a sweep after it woke: {flushed:?}");
-    for (what, ended) in [("absent", absent), ("paused", paused), ("full", full), ("killed", killed)] {
-        assert!(waited(&ended) <= latest, "{what}: at most a sweep later: {ended:?}");
+    let after = flushed.started_at.unwrap_or(flushed.finished_at) - resumed_at;
+    let latest = POLL_INTERVAL_MS * 5 / 4 + i64::try_from(scaled_timeout(secs(2)).as_millis()).expect("seconds");
+    assert!(after <= latest, "flushed: should start within one poll of resuming: {flushed:?}");
+    for (what, finished) in [("absent", absent), ("paused", paused), ("full", full), ("killed", killed)] {
+        assert!(queue_time_ms(&finished) <= latest, "{what}: should start within one poll: {finished:?}");
     }
-    fleet.met(60);
+    fleet.wait_until_goals_met(60);
     let all = history::attempts(&engine.url);
-    history::assert_one_at_a_time(&all);
-    let copies: Vec<_> = all.iter().filter(|one| one.repair == "re-replicate").collect();
-    assert_eq!(copies.len(), 7, "nothing twice: {copies:#?}");
-    assert!(all.iter().all(|one| one.outcome != "lost"), "{all:#?}");
+    history::assert_no_overlapping_attempts(&all);
+    let replicas: Vec<_> = all.iter().filter(|attempt| attempt.repair == "re-replicate").collect();
+    assert_eq!(replicas.len(), 7, "each repair should run once: {replicas:#?}");
+    assert!(all.iter().all(|attempt| attempt.outcome != "lost"), "{all:#?}");
 }
 
-// A router is a process of its own, and the next evaluation is months away: its wish is what finds the copy.
+// The router is a separate process and the next scheduled evaluation is months away, so only its
+// notification can trigger the resync.
 #[test]
-fn a_copy_that_missed_a_push_is_brought_up_at_once_by_the_routers_wish() {
-    let Some(mut redis) = Redis::place() else { return eprintln!("skipped: no redis-server is installed") };
+fn router_triggers_immediate_resync_of_lagging_replica() {
+    let Some(mut redis) = Redis::prepare() else { return eprintln!("skipped: no redis-server is installed") };
     redis.start();
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
     let settings = format!(
         "[goals]\nschedule = \"0 0 0 1 1 *\"\n[queue]\nredis = \"{}\"\n\
          [router]\nanonymous_reads = true\nanonymous_writes = true\n",
         redis.url()
     );
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 3, &settings);
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, &settings);
     fleet.start_worker();
     let source = small(&directory.path().join("sources"), "thing", 2);
-    fleet.done(&["repo", "import", source.to_str().expect("text")]);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
     let (router, _) = fleet.add_router("rt-1", &[]);
-    let place = directory.path().join("clients");
-    std::fs::create_dir(&place).expect("a directory");
-    let here = work(&place, &format!("http://{router}/thing.git"), "one");
+    let dir = directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    let work_dir = clone_with_commit(&dir, &format!("http://{router}/thing.git"), "one");
 
     fleet.agents[2].signal("STOP");
-    done(&here, &["push", "-q", "origin", "one"]);
+    git_client_ok(&work_dir, &["push", "-q", "origin", "one"]);
     fleet.agents[2].signal("CONT");
-    until("it has what it missed", secs(60), || {
-        let copies = fleet.copies("thing");
-        let behind = copies.iter().filter(|copy| !references(&copy.path).contains("refs/heads/one"));
-        if behind.count() == 0 { Ok(()) } else { Err(format!("{copies:#?}\n{}", fleet.said())) }
+    wait_until("the replica has caught up", secs(60), || {
+        let replicas = fleet.replicas("thing");
+        let behind = replicas.iter().filter(|replica| !references(&replica.path).contains("refs/heads/one"));
+        if behind.count() == 0 { Ok(()) } else { Err(format!("{replicas:#?}\n{}", fleet.logs())) }
     });
 }
 
-/// Whoever sends is back before whoever listens may be: each tries by itself, seconds apart.
-fn a_worker_listens(redis: &Redis) {
-    listening(redis, 1);
+/// Waits for the worker to reconnect. It retries independently of the sender and may be seconds
+/// later.
+fn wait_for_worker_connection(redis: &Redis) {
+    wait_for_blocked_workers(redis, 1);
 }
 
-fn listening(redis: &Redis, workers: usize) {
-    until(&format!("{workers} workers wait for reminders"), secs(20), || {
-        let clients = redis.ask("INFO clients").unwrap_or_default();
-        let so_many = format!("blocked_clients:{workers}\r\n");
-        if clients.contains(&so_many) { Ok(()) } else { Err(clients) }
+fn wait_for_blocked_workers(redis: &Redis, workers: usize) {
+    wait_until(&format!("{workers} workers are waiting for notifications"), secs(20), || {
+        let clients = redis.send("INFO clients").unwrap_or_default();
+        let expected = format!("blocked_clients:{workers}\r\n");
+        if clients.contains(&expected) { Ok(()) } else { Err(clients) }
     });
 }
 
-/// Flushes Redis while it holds the reminder of an attempt that is queued: the only worker is stopped meanwhile, and its last
-/// question is over. A reminder is sent once: where more deliveries have `failed` than before, as they do when the machine stalls
-/// for two seconds, it may be lost already. Says when the worker woke.
-fn loses_its_reminder(redis: &Redis, fleet: &Fleet, failed: usize) -> i64 {
-    let story = || format!("{:#}\n{}", fleet.json(&["status"]), fleet.said());
+/// Flushes Redis while it stores a queued attempt's notification, then resumes the only worker,
+/// which was paused with no pending Redis request. Returns the resume time.
+///
+/// Notifications are sent once. If the failure count exceeds `failed`, as after a two-second stall,
+/// the notification may already be lost.
+fn flush_pending_notification(redis: &Redis, fleet: &TestFleet, failed: usize) -> i64 {
+    let diagnostics = || format!("{:#}\n{}", fleet.json(&["status"]), fleet.logs());
     let is_queued = || match history::queued(&fleet.database_url) {
         repairs if repairs.iter().any(|repair| repair == "re-replicate") => Ok(()),
         repairs => Err(format!("{repairs:?}")),
     };
-    // A dispatcher rests for up to half a minute while its database is slow.
-    until_or_tell("the attempt is queued", secs(90), is_queued, story);
-    let held = || redis.ask("KEYS trued:*:reminders").unwrap_or_default();
-    let is_sent = || match held() {
+    // The dispatcher backs off for up to 30 seconds when the database is slow.
+    wait_until_with_diagnostics("the attempt is queued", secs(90), is_queued, diagnostics);
+    let notification_keys = || redis.send("KEYS trued:*:reminders").unwrap_or_default();
+    let is_sent = || match notification_keys() {
         keys if keys.contains(":reminders") || deliveries_failed(fleet) > failed => Ok(()),
         keys => Err(keys),
     };
-    until_or_tell("Redis holds a reminder", secs(30), is_sent, story);
-    redis.done("FLUSHALL");
-    assert!(!held().contains(":reminders"), "it is lost");
+    wait_until_with_diagnostics("Redis has a notification", secs(30), is_sent, diagnostics);
+    redis.send_ok("FLUSHALL");
+    assert!(!notification_keys().contains(":reminders"), "the notification should be gone");
     fleet.workers[0].signal("CONT");
     trued::clock::now()
 }
 
-fn deliveries_failed(fleet: &Fleet) -> usize {
-    fleet.said().matches("Redis does not carry reminders").count()
+fn deliveries_failed(fleet: &TestFleet) -> usize {
+    fleet.logs().matches("Redis does not carry reminders").count()
 }
 
-fn redis_is_away(fleet: &Fleet, away: bool) {
-    until(&format!("REDIS_AWAY is {away}"), secs(20), || {
+fn wait_for_redis_down(fleet: &TestFleet, down: bool) {
+    wait_until(&format!("REDIS_AWAY is {down}"), secs(20), || {
         let status = fleet.json(&["status"]);
         let codes = status["health"]["codes"].as_array().expect("codes");
         let raised = codes.iter().any(|code| code == "REDIS_AWAY");
-        if raised == away { Ok(()) } else { Err(format!("{status:#}")) }
+        if raised == down { Ok(()) } else { Err(format!("{status:#}")) }
     });
 }
 
-fn waited(ended: &Ended) -> i64 {
-    ended.started_at.unwrap_or(ended.finished_at) - ended.queued_at
+fn queue_time_ms(finished: &FinishedAttempt) -> i64 {
+    finished.started_at.unwrap_or(finished.finished_at) - finished.queued_at
 }
 
-/// Wants a fourth copy and waits until it is made; says how that went.
-fn one_more_copy(fleet: &Fleet, name: &str) -> Ended {
-    one_more_copy_while(fleet, name, || ())
+/// Raises the replication factor to four and returns the attempt that added the replica.
+fn add_replica(fleet: &TestFleet, name: &str) -> FinishedAttempt {
+    add_replica_while(fleet, name, || ())
 }
 
-/// The same, while something happens to it.
-fn one_more_copy_while(fleet: &Fleet, name: &str, happens: impl FnOnce()) -> Ended {
-    let made = || {
-        let ended = history::attempts(&fleet.database_url);
-        ended
+/// Like [`add_replica`], but runs a callback while the repair is pending.
+fn add_replica_while(fleet: &TestFleet, name: &str, meanwhile: impl FnOnce()) -> FinishedAttempt {
+    let completed = || {
+        let finished = history::attempts(&fleet.database_url);
+        finished
             .into_iter()
-            .filter(|one| one.repair == "re-replicate" && one.outcome == "succeeded")
+            .filter(|attempt| attempt.repair == "re-replicate" && attempt.outcome == "succeeded")
             .collect::<Vec<_>>()
     };
-    let before = made().len();
-    fleet.done(&["repo", "set-replicas", name, "4"]);
-    happens();
-    until(&format!("{name} has four copies"), secs(60), || {
-        let copies = fleet.copies(name);
-        let good = copies.iter().filter(|copy| copy.state == "live" && copy.in_sync).count();
-        if good == 4 { Ok(()) } else { Err(format!("{copies:?}\n{}", fleet.said())) }
+    let before = completed().len();
+    fleet.run_ok(&["repo", "set-replicas", name, "4"]);
+    meanwhile();
+    wait_until(&format!("{name} has four replicas"), secs(60), || {
+        let replicas = fleet.replicas(name);
+        let healthy = replicas.iter().filter(|replica| replica.state == "live" && replica.in_sync).count();
+        if healthy == 4 { Ok(()) } else { Err(format!("{replicas:?}\n{}", fleet.logs())) }
     });
     let mut last = None;
-    until("the attempt is written down", secs(20), || {
-        last = made().into_iter().nth(before);
+    wait_until("the attempt is recorded", secs(20), || {
+        last = completed().into_iter().nth(before);
         last.as_ref().map(drop).ok_or_else(|| "none".to_owned())
     });
-    last.expect("it was found")
+    last.expect("no attempt found")
 }

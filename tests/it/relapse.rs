@@ -1,58 +1,58 @@
-//! A copy that somebody damages again each time that it was mended.
+//! A replica that is corrupted again after every repair.
 
-use crate::busy::impatient;
-use crate::seats::Over;
-use crate::support::damage::add_a_reference;
-use crate::support::door::Passes;
-use crate::support::engine::Engine;
-use crate::support::fleet::Fleet;
+use crate::busy::shorten_resync_retries;
+use crate::concurrent_pushes::StopOnDrop;
+use crate::support::corruption::add_stray_ref;
+use crate::support::fault_proxy::ProxyMode;
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
 use crate::support::source::small;
-use crate::support::up::are_whole;
-use crate::support::{history, secs, until};
+use crate::support::up::check_healthy;
+use crate::support::{history, secs, wait_until};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/2 * * * * *\"\n[observe]\nperiod = \"2s\"\n";
 
 #[test]
-fn a_copy_that_is_spoilt_after_each_repair_gets_the_write_lock_and_then_a_person_and_holds_up_no_other() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = Engine::sqlite(directory.path());
-    let mut fleet = Fleet::start(directory.path(), &engine.url, 2, SETTINGS);
-    let door = fleet.add_agent_behind_door(3);
-    fleet.all_online();
-    impatient(&fleet);
+fn recurring_corruption_escalates_to_write_lock_then_stuck() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 2, SETTINGS);
+    let proxy = fleet.add_agent_behind_proxy(3);
+    fleet.wait_until_countable();
+    shorten_resync_retries(&fleet);
     fleet.start_worker();
     let sources = directory.path().join("sources");
-    let [spoilt, other] = ["spoilt", "other"].map(|name| {
-        fleet.done(&["repo", "import", small(&sources, name, 2).to_str().expect("text")]);
-        fleet.copies(name).into_iter().find(|copy| copy.fileserver == "fs-3").expect("a copy").path
+    let [relapsing, other] = ["spoilt", "other"].map(|name| {
+        fleet.run_ok(&["repo", "import", small(&sources, name, 2).to_str().expect("text")]);
+        fleet.replicas(name).into_iter().find(|replica| replica.fileserver == "fs-3").expect("no replica on fs-3").path
     });
-    // The question whether it is mended waits at the door until the writer has had its turn.
-    door.set(Passes::Slowly);
-    let over = AtomicBool::new(false);
+    // Delay checksum requests in the proxy until the replica has been corrupted again.
+    proxy.set(ProxyMode::DelayChecksums);
+    let stopped = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        let _ended = Over(&over);
+        let _ended = StopOnDrop(&stopped);
         scope.spawn(|| {
-            while !over.load(Ordering::Relaxed) {
-                add_a_reference(&spoilt);
-                door.push_ended();
+            while !stopped.load(Ordering::Relaxed) {
+                add_stray_ref(&relapsing);
+                proxy.push_ended();
                 std::thread::sleep(Duration::from_millis(100));
             }
         });
-        assert!(add_a_reference(&other));
-        until("it is stuck", secs(300), || {
+        assert!(add_stray_ref(&other));
+        wait_until("the finding is stuck", secs(300), || {
             let is_stuck = fleet.json(&["status"])["backlog"]["stuck"] == 1;
-            if is_stuck { Ok(()) } else { Err(fleet.done_or_open(&["why", "spoilt"])) }
+            if is_stuck { Ok(()) } else { Err(fleet.run_unchecked(&["why", "spoilt"])) }
         });
     });
-    assert_eq!(are_whole(&fleet.copies("other"), &sources.join("other")), Ok(()));
-    let (shown, story) = (fleet.json(&["repo", "show", "spoilt"]), fleet.done_or_open(&["why", "spoilt"]));
-    let mut ended = history::attempts(&engine.url);
-    ended.retain(|one| shown["id"] == one.repository && one.repair == "resync" && one.outcome == "succeeded");
-    let locked: Vec<bool> = ended.iter().map(|one| one.write_lock).collect();
-    println!("{story}");
-    assert_eq!((locked.iter().position(|one| *one), locked.len()), (Some(5), 12), "{locked:?}");
-    assert!(shown["pushes_wait"].is_null(), "the lock was let go: {shown:#}");
-    assert!(story.contains("stuck") && story.contains("does not have the definitive checksum"));
+    assert_eq!(check_healthy(&fleet.replicas("other"), &sources.join("other")), Ok(()));
+    let (shown, why) = (fleet.json(&["repo", "show", "spoilt"]), fleet.run_unchecked(&["why", "spoilt"]));
+    let mut finished = history::attempts(&engine.url);
+    finished.retain(|item| shown["id"] == item.repository && item.repair == "resync" && item.outcome == "succeeded");
+    let locked: Vec<bool> = finished.iter().map(|item| item.write_lock).collect();
+    println!("{why}");
+    assert_eq!((locked.iter().position(|item| *item), locked.len()), (Some(5), 12), "{locked:?}");
+    assert!(shown["pushes_wait"].is_null(), "the write lock should be released: {shown:#}");
+    assert!(why.contains("stuck") && why.contains("does not have the definitive checksum"));
 }

@@ -1,16 +1,16 @@
-//! Copies are taken away by real processes that die in the middle of it; repositories are removed and come back.
+//! Tests crashes during replica removal, and removing and undeleting repositories.
 
-use crate::support::engine::{Engine, postgres_server};
-use crate::support::fleet::Fleet;
+use crate::support::engine::{TestDatabase, postgres_server};
+use crate::support::fleet::TestFleet;
 use crate::support::process::trued;
-use crate::support::source::{git_passes, references, small, try_references};
-use crate::support::up::{Copy, Up, assert_whole, copies};
-use crate::support::{is_long, secs, until};
+use crate::support::source::{git_succeeds, references, small, try_references};
+use crate::support::up::{ReplicaInfo, LocalFleet, assert_healthy, replicas};
+use crate::support::{is_long, secs, wait_until};
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-/// Short leases, so that a test sees them run out. Goals are evaluated when the test asks for it, and at no other time.
+/// Uses short leases so that they expire during the test. Goals are evaluated only on request.
 const SETTINGS: &str = r#"
 [goals]
 schedule = "0 0 0 1 1 *"
@@ -19,215 +19,217 @@ directory = "GOALS"
 lease = "6s"
 "#;
 
-/// Who is killed.
+/// Which process to kill.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Dead {
+enum Victim {
     Worker,
     Agent,
     Both,
 }
 
-/// Where a removal is cut: before the intent, after it, amid the rename, after it, before the outcome.
-const EACH: [(&str, Dead); 9] = [
-    ("removal.asked", Dead::Worker),
-    ("removal.marked", Dead::Agent),
-    ("quarantine.noted", Dead::Agent),
-    ("quarantine.renamed", Dead::Worker),
-    ("removal.renamed", Dead::Agent),
-    ("removal.asked", Dead::Agent),
-    ("removal.marked", Dead::Worker),
-    ("quarantine.renamed", Dead::Agent),
-    ("removal.renamed", Dead::Worker),
+/// Failpoints in a removal: before and after the intent is recorded, during and after the rename,
+/// and before the outcome is recorded.
+const SINGLE_CRASHES: [(&str, Victim); 9] = [
+    ("removal.asked", Victim::Worker),
+    ("removal.marked", Victim::Agent),
+    ("quarantine.noted", Victim::Agent),
+    ("quarantine.renamed", Victim::Worker),
+    ("removal.renamed", Victim::Agent),
+    ("removal.asked", Victim::Agent),
+    ("removal.marked", Victim::Worker),
+    ("quarantine.renamed", Victim::Agent),
+    ("removal.renamed", Victim::Worker),
 ];
-const BOTH: [(&str, Dead); 4] = [
-    ("removal.asked", Dead::Both),
-    ("removal.marked", Dead::Both),
-    ("quarantine.renamed", Dead::Both),
-    ("removal.renamed", Dead::Both),
+const DOUBLE_CRASHES: [(&str, Victim); 4] = [
+    ("removal.asked", Victim::Both),
+    ("removal.marked", Victim::Both),
+    ("quarantine.renamed", Victim::Both),
+    ("removal.renamed", Victim::Both),
 ];
 
-/// Each point once; with `TRUED_TEST_LONG` the worker and the agent die at each.
+/// Covers each failpoint once, or with both the worker and the agent under `TRUED_TEST_LONG`.
 #[test]
-fn a_death_at_any_point_of_a_removal_leaves_enough_copies_and_is_tidied_up() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let each = if is_long() { &EACH[..] } else { &EACH[..5] };
-    deaths(directory.path(), &Engine::sqlite(directory.path()), each);
+fn removal_survives_crash_at_every_failpoint() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let cases = if is_long() { &SINGLE_CRASHES[..] } else { &SINGLE_CRASHES[..5] };
+    crash_cases(directory.path(), &TestDatabase::sqlite(directory.path()), cases);
 }
 
 #[test]
-fn worker_and_agent_that_die_together_amid_a_removal_leave_enough_copies() {
-    let directory = tempfile::tempdir().expect("a directory");
-    let engine = postgres_server().map(|server| Engine::postgres(&server, "removal"));
-    deaths(directory.path(), &engine.unwrap_or_else(|| Engine::sqlite(directory.path())), &BOTH);
+fn removal_survives_worker_and_agent_crashing_together() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = postgres_server().map(|server| TestDatabase::postgres(&server, "removal"));
+    crash_cases(directory.path(), &engine.unwrap_or_else(|| TestDatabase::sqlite(directory.path())), &DOUBLE_CRASHES);
 }
 
-fn deaths(directory: &Path, engine: &Engine, deaths: &[(&str, Dead)]) {
-    let goals = goals_without_patience(directory);
+fn crash_cases(directory: &Path, engine: &TestDatabase, crash_cases: &[(&str, Victim)]) {
+    let goals = goals_with_immediate_trim(directory);
     let settings = SETTINGS.replace("GOALS", goals.to_str().expect("text"));
-    let mut fleet = Fleet::start(directory, &engine.url, 4, &settings);
+    let mut fleet = TestFleet::start(directory, &engine.url, 4, &settings);
     fleet.start_worker();
-    let names: Vec<String> = (0..deaths.len()).map(|n| format!("r{n}")).collect();
+    let names: Vec<String> = (0..crash_cases.len()).map(|n| format!("r{n}")).collect();
     for name in &names {
         let source = small(directory, name, 3);
-        fleet.done(&["repo", "import", source.to_str().expect("text"), "--replicas", "4"]);
+        fleet.run_ok(&["repo", "import", source.to_str().expect("text"), "--replicas", "4"]);
     }
-    evaluated_until_met(&fleet);
-    for (name, (point, dead)) in names.iter().zip(deaths) {
-        die_at(&mut fleet, name, point, *dead);
+    evaluate_until_met(&fleet);
+    for (name, (point, victim)) in names.iter().zip(crash_cases) {
+        crash_at(&mut fleet, name, point, *victim);
     }
-    evaluated_until_met(&fleet);
+    evaluate_until_met(&fleet);
     for name in &names {
-        assert_whole(&fleet.copies(name), &directory.join(name), 3);
-        assert_eq!(set_aside(&fleet, &fleet.json(&["repo", "show", name])), 1, "{name}");
+        assert_healthy(&fleet.replicas(name), &directory.join(name), 3);
+        assert_eq!(quarantined_count(&fleet, &fleet.json(&["repo", "show", name])), 1, "{name}");
     }
 }
 
-/// The shipped goals, but what is too much is so at once.
-pub fn goals_without_patience(place: &Path) -> PathBuf {
-    let goals = place.join("goals");
-    trued::goal::shipped::write_shipped(&goals).expect("goals are written");
+/// Writes the built-in goals, changed to remove excess replicas immediately.
+pub fn goals_with_immediate_trim(directory: &Path) -> PathBuf {
+    let goals = directory.join("goals");
+    trued::goal::builtin::write_builtin(&goals).expect("write goal files");
     let file = goals.join("replicas-not-excess.sql");
     let text = std::fs::read_to_string(&file).expect("read");
     std::fs::write(file, text.replace("patience = 1h", "patience = 1s")).expect("written");
     goals
 }
 
-/// Evaluates all goals once; what it says, and whether all are met.
-pub fn evaluate(fleet: &Fleet) -> Result<(), String> {
+/// Evaluates all goals once. Returns the output as an error unless all are met.
+pub fn evaluate(fleet: &TestFleet) -> Result<(), String> {
     let output = fleet.run(&["goal", "evaluate"]);
-    let said = [output.stdout, output.stderr].concat();
-    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&said).into_owned()) }
+    let result = [output.stdout, output.stderr].concat();
+    if output.status.success() { Ok(()) } else { Err(String::from_utf8_lossy(&result).into_owned()) }
 }
 
-/// Evaluates all goals until all are met.
-pub fn evaluated_until_met(fleet: &Fleet) {
-    until("every goal is met", secs(120), || {
-        evaluate(fleet).map_err(|unmet| format!("{unmet}\n{}", fleet.said()))
+/// Evaluates all goals repeatedly until they are met.
+pub fn evaluate_until_met(fleet: &TestFleet) {
+    wait_until("every goal is met", secs(120), || {
+        evaluate(fleet).map_err(|unmet| format!("{unmet}\n{}", fleet.logs()))
     });
 }
 
-/// The fileserver that the repository's removal is about, by its number.
-fn removed_from(fleet: &Fleet, name: &str) -> Option<usize> {
+/// Returns the number of the fileserver targeted by the repository's running removal.
+fn removal_target(fleet: &TestFleet, name: &str) -> Option<usize> {
     let live = fleet.json(&["attempts"]);
     let attempts = live["attempts"].as_array().expect("attempts");
-    let ours = attempts.iter().find(|one| one["repository"] == name && one["step"] == "remove")?;
+    let ours = attempts.iter().find(|attempt| attempt["repository"] == name && attempt["step"] == "remove")?;
     ours["destination"].as_str()?.strip_prefix("fs-")?.parse().ok()
 }
 
-fn die_at(fleet: &mut Fleet, name: &str, point: &str, dead: Dead) {
-    let story = format!("{dead:?} killed at {point}");
-    std::fs::write(fleet.points(), format!("{point} stop")).expect("written");
-    fleet.done(&["repo", "set-replicas", name, "3"]);
-    until(&format!("somebody stands still at {point}"), secs(90), || {
-        if !fleet.points().exists() {
+fn crash_at(fleet: &mut TestFleet, name: &str, point: &str, victim: Victim) {
+    let label = format!("{victim:?} killed at {point}");
+    std::fs::write(fleet.failpoints_file(), format!("{point} stop")).expect("written");
+    fleet.run_ok(&["repo", "set-replicas", name, "3"]);
+    wait_until(&format!("a process stops at {point}"), secs(90), || {
+        if !fleet.failpoints_file().exists() {
             return Ok(());
         }
-        let said = evaluate(fleet);
-        Err(format!("{said:?}\n{}", fleet.said()))
+        let result = evaluate(fleet);
+        Err(format!("{result:?}\n{}", fleet.logs()))
     });
-    let is_still = |n: &usize| {
+    let is_stopped = |n: &usize| {
         let stat = std::fs::read_to_string(format!("/proc/{}/stat", fleet.agents[n - 1].pid()));
         stat.is_ok_and(|stat| stat.rsplit(") ").next().is_some_and(|rest| rest.starts_with('T')))
     };
-    let mut place = (1..=4).find(is_still);
-    // One whose lease ran out meanwhile is begun anew a moment later.
-    until(&format!("its attempt is listed, {story}"), secs(30), || {
-        place = place.or_else(|| removed_from(fleet, name));
-        place.map(drop).ok_or_else(|| fleet.said())
+    let mut agent_number = (1..=4).find(is_stopped);
+    // If the lease has expired meanwhile, a new attempt starts shortly.
+    wait_until(&format!("the attempt is listed, {label}"), secs(30), || {
+        agent_number = agent_number.or_else(|| removal_target(fleet, name));
+        agent_number.map(drop).ok_or_else(|| fleet.logs())
     });
-    let place = place.expect("an attempt");
-    // Whoever lives on goes on from where it stood.
-    match dead {
-        Dead::Worker => {
+    let agent_number = agent_number.expect("no attempt found");
+    // The surviving process resumes from where it stopped.
+    match victim {
+        Victim::Worker => {
             fleet.workers[0].kill();
-            fleet.agents[place - 1].signal("CONT");
+            fleet.agents[agent_number - 1].signal("CONT");
         }
-        Dead::Agent => {
-            fleet.agents[place - 1].kill();
+        Victim::Agent => {
+            fleet.agents[agent_number - 1].kill();
             fleet.workers[0].signal("CONT");
         }
-        Dead::Both => {
+        Victim::Both => {
             fleet.workers[0].kill();
-            fleet.agents[place - 1].kill();
+            fleet.agents[agent_number - 1].kill();
         }
     }
-    assert!(stands(fleet, name).len() >= 3, "{story}: enough copies stand");
-    fleet.revive();
-    // While the first evaluation looks, the dead worker's lease may still run. The second is the last that is needed.
+    assert!(intact_replicas(fleet, name).len() >= 3, "{label}: too few replicas remain");
+    fleet.restart_exited();
+    // The dead worker's lease may still be valid during the first evaluation. The second must be
+    // enough.
     let _ = evaluate(fleet);
-    until(&format!("nobody works on it any more, {story}"), secs(60), || {
-        removed_from(fleet, name).map_or(Ok(()), |_| Err(fleet.said()))
+    wait_until(&format!("no removal is running, {label}"), secs(60), || {
+        removal_target(fleet, name).map_or(Ok(()), |_| Err(fleet.logs()))
     });
-    fleet.all_online();
+    fleet.wait_until_countable();
     let _ = evaluate(fleet);
-    until(&format!("SQL and disks say the same, {story}"), secs(90), || {
+    wait_until(&format!("the database matches the disks, {label}"), secs(90), || {
         let shown = fleet.json(&["repo", "show", name]);
-        let (rows, standing) = (copies(&shown), stands(fleet, name));
-        assert!(standing.len() >= 3, "{story}: {standing:?}");
-        let good = |copy: &Copy| copy.state == "live" && copy.in_sync && copy.path.is_dir();
-        let noted = shown["quarantined"].as_array().map_or(0, Vec::len);
-        let aside = set_aside(fleet, &shown);
-        let same = rows.iter().all(good) && rows.len() == standing.len() && noted == aside;
-        if same && rows.len() + aside == 4 {
+        let (rows, on_disk) = (replicas(&shown), intact_replicas(fleet, name));
+        assert!(on_disk.len() >= 3, "{label}: {on_disk:?}");
+        let is_healthy = |replica: &ReplicaInfo| replica.state == "live" && replica.in_sync && replica.path.is_dir();
+        let recorded = shown["quarantined"].as_array().map_or(0, Vec::len);
+        let quarantined = quarantined_count(fleet, &shown);
+        let same = rows.iter().all(is_healthy) && rows.len() == on_disk.len() && recorded == quarantined;
+        if same && rows.len() + quarantined == 4 {
             return Ok(());
         }
-        Err(format!("{standing:?} {aside}\n{shown:#}\n{}", fleet.said()))
+        Err(format!("{on_disk:?} {quarantined}\n{shown:#}\n{}", fleet.logs()))
     });
-    // What is left of this removal would come to the next point.
-    until(&format!("one copy is set aside, {story}"), secs(120), || {
+    // Finish this removal so that it does not hit the next case's failpoint.
+    wait_until(&format!("one replica is quarantined, {label}"), secs(120), || {
         let shown = fleet.json(&["repo", "show", name]);
-        if copies(&shown).len() == 3 && set_aside(fleet, &shown) == 1 {
+        if replicas(&shown).len() == 3 && quarantined_count(fleet, &shown) == 1 {
             return Ok(());
         }
-        let said = evaluate(fleet);
-        Err(format!("{said:?}\n{}", fleet.said()))
+        let result = evaluate(fleet);
+        Err(format!("{result:?}\n{}", fleet.logs()))
     });
 }
 
-/// Copies that stand at their places, whole.
-fn stands(fleet: &Fleet, name: &str) -> Vec<PathBuf> {
+/// Lists the repository's intact replicas on disk.
+fn intact_replicas(fleet: &TestFleet, name: &str) -> Vec<PathBuf> {
     let source = fleet.directory.join(name);
-    let id = fleet.json(&["repo", "show", name])["id"].as_i64().expect("a number");
-    let place = format!("repositories/{:02x}/{:02x}/{id}.git", (id >> 8) & 255, id & 255);
-    let places = (1..=4).map(|n| fleet.directory.join(format!("fs-{n}")).join(&place));
-    let whole = |path: &PathBuf| {
+    let id = fleet.json(&["repo", "show", name])["id"].as_i64().expect("missing id");
+    let relative_path = format!("repositories/{:02x}/{:02x}/{id}.git", (id >> 8) & 255, id & 255);
+    let paths = (1..=4).map(|n| fleet.directory.join(format!("fs-{n}")).join(&relative_path));
+    let is_intact = |path: &PathBuf| {
         path.is_dir()
-            && git_passes(path, &["fsck", "--connectivity-only"])
+            && git_succeeds(path, &["fsck", "--connectivity-only"])
             && try_references(path) == Some(references(&source))
     };
-    places.filter(whole).collect()
+    paths.filter(is_intact).collect()
 }
 
-/// How many whole copies of it lie in quarantine.
-fn set_aside(fleet: &Fleet, shown: &Value) -> usize {
-    let id = shown["id"].as_i64().expect("a number");
+/// Counts the repository's intact replicas in quarantine.
+fn quarantined_count(fleet: &TestFleet, shown: &Value) -> usize {
+    let id = shown["id"].as_i64().expect("missing id");
     let mut found = 0;
     for n in 1..=4 {
         let Ok(entries) = std::fs::read_dir(fleet.directory.join(format!("fs-{n}/quarantine"))) else {
             continue;
         };
         for entry in entries {
-            let path = entry.expect("an entry").path();
-            let name = path.file_name().expect("a name").to_string_lossy().into_owned();
+            let path = entry.expect("read directory entry").path();
+            let name = path.file_name().expect("missing file name").to_string_lossy().into_owned();
             let own = name.starts_with(&format!("{id}-")) && path.is_dir();
-            found += usize::from(own && git_passes(&path, &["fsck", "--connectivity-only"]));
+            found += usize::from(own && git_succeeds(&path, &["fsck", "--connectivity-only"]));
         }
     }
     found
 }
 
-/// All files of a copy with their bytes.
-fn picture(copy: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
+/// Reads all files of a replica.
+fn snapshot(replica: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     let mut files = BTreeMap::new();
-    let mut left = vec![copy.to_owned()];
-    while let Some(directory) = left.pop() {
-        for entry in std::fs::read_dir(&directory).expect("a directory") {
-            let path = entry.expect("an entry").path();
+    let mut pending = vec![replica.to_owned()];
+    while let Some(directory) = pending.pop() {
+        for entry in std::fs::read_dir(&directory).expect("read directory") {
+            let path = entry.expect("read directory entry").path();
             if path.is_dir() {
-                left.push(path);
+                pending.push(path);
             } else {
                 files.insert(
-                    path.strip_prefix(copy).expect("below").to_owned(),
+                    path.strip_prefix(replica).expect("below").to_owned(),
                     std::fs::read(&path).expect("read"),
                 );
             }
@@ -236,52 +238,53 @@ fn picture(copy: &Path) -> BTreeMap<PathBuf, Vec<u8>> {
     files
 }
 
-fn pictures(copies: &[Copy]) -> Vec<BTreeMap<PathBuf, Vec<u8>>> {
-    copies.iter().map(|copy| picture(&copy.path)).collect()
+fn snapshots(replica_list: &[ReplicaInfo]) -> Vec<BTreeMap<PathBuf, Vec<u8>>> {
+    replica_list.iter().map(|replica| snapshot(&replica.path)).collect()
 }
 
 #[test]
-fn a_removed_repository_comes_back_byte_for_byte_and_its_name_was_free_meanwhile() {
-    let up = Up::start(&[]);
+fn undelete_restores_removed_repository_exactly() {
+    let up = LocalFleet::start(&[]);
     let source = small(&up.sources(), "kept", 4);
-    up.done(&["repo", "import", source.to_str().expect("text")]);
-    up.met(60);
-    let copies = up.copies("kept");
-    let before = pictures(&copies);
+    up.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    up.wait_until_goals_met(60);
+    let replica_list = up.replicas("kept");
+    let before = snapshots(&replica_list);
     let id = up.json(&["repo", "show", "kept"])["id"].to_string();
 
-    let refused =
+    let rejected =
         trued().arg("--data").arg(up.data()).args(["repo", "remove", "kept", "--reason", "over"]).output();
-    let refused = refused.expect("the program runs");
-    assert_eq!(refused.status.code(), Some(4), "nothing was typed back");
-    assert_eq!(up.run(&["repo", "remove", "kept", "--yes"]).status.code(), Some(2), "no reason, no removal");
-    let dry = up.done(&["repo", "remove", "kept", "--reason", "over", "--dry-run"]);
+    let rejected = rejected.expect("run trued");
+    assert_eq!(rejected.status.code(), Some(4), "removal must require confirmation");
+    assert_eq!(up.run(&["repo", "remove", "kept", "--yes"]).status.code(), Some(2), "removal must require a reason");
+    let dry = up.run_ok(&["repo", "remove", "kept", "--reason", "over", "--dry-run"]);
     assert!(dry.contains("would be removed"), "{dry}");
-    assert_eq!(up.copies("kept").len(), 3);
+    assert_eq!(up.replicas("kept").len(), 3);
 
-    up.done(&["repo", "remove", "kept", "--reason", "over", "--yes"]);
-    assert_eq!(up.run(&["repo", "show", "kept"]).status.code(), Some(2), "the name leads nowhere");
-    let listed = up.done(&["repo", "list", "--removed"]);
+    up.run_ok(&["repo", "remove", "kept", "--reason", "over", "--yes"]);
+    assert_eq!(up.run(&["repo", "show", "kept"]).status.code(), Some(2), "the name should no longer resolve");
+    let listed = up.run_ok(&["repo", "list", "--removed"]);
     assert!(listed.contains("kept"), "{listed}");
-    up.done(&["repo", "create", "kept"]);
-    up.met(60);
-    assert_eq!(pictures(&copies), before, "no disk is touched within the retention");
+    up.run_ok(&["repo", "create", "kept"]);
+    up.wait_until_goals_met(60);
+    assert_eq!(snapshots(&replica_list), before, "disks must not change during the retention period");
 
     let taken = up.run(&["repo", "undelete", "kept"]);
     assert!(!taken.status.success() && String::from_utf8_lossy(&taken.stderr).contains("--name"));
-    up.done(&["repo", "undelete", &id, "--name", "back"]);
-    up.met(60);
-    assert_whole(&up.copies("back"), &source, 3);
-    assert_eq!(pictures(&up.copies("back")), before, "byte for byte");
+    up.run_ok(&["repo", "undelete", &id, "--name", "back"]);
+    up.wait_until_goals_met(60);
+    assert_healthy(&up.replicas("back"), &source, 3);
+    assert_eq!(snapshots(&up.replicas("back")), before, "the replicas should be byte-identical");
 
-    up.done(&["repo", "rename", "back", "kept-again"]);
-    let copies = up.copies("kept-again");
-    assert_eq!(copies.len(), 3);
-    // What stands beside a copy has its name: the database may have to be rebuilt from it.
-    until("each copy is told", secs(60), || {
-        let beside =
-            |copy: &Copy| std::fs::read_to_string(copy.path.with_extension("json")).unwrap_or_default();
-        let old: Vec<_> = copies.iter().filter(|copy| !beside(copy).contains("kept-again")).collect();
+    up.run_ok(&["repo", "rename", "back", "kept-again"]);
+    let replica_list = up.replicas("kept-again");
+    assert_eq!(replica_list.len(), 3);
+    // Each replica's identity file must get the new name, because the database may be rebuilt from
+    // it.
+    wait_until("every identity file is updated", secs(60), || {
+        let identity =
+            |replica: &ReplicaInfo| std::fs::read_to_string(replica.path.with_extension("json")).unwrap_or_default();
+        let old: Vec<_> = replica_list.iter().filter(|replica| !identity(replica).contains("kept-again")).collect();
         if old.is_empty() { Ok(()) } else { Err(format!("{old:#?}")) }
     });
     assert_eq!(up.run(&["repo", "show", "back"]).status.code(), Some(2));

@@ -1,25 +1,25 @@
-//! A database that went back in time: what the disks know is found, nothing of it is overwritten, a person decides. And
-//! disks that went back, which a majority of them does not make right.
+//! Restores from backups. If the database is rolled back, newer data on disk is detected and
+//! preserved until an operator decides. Rolled-back disks never win by majority.
 
-use crate::push::{equal, equal_copies, work};
-use crate::router::{client, clone_url, done, said};
-use crate::support::source::{git, git_passes, references, small};
-use crate::support::up::{Copy, Up};
-use crate::support::{secs, until, until_or_tell};
+use crate::push::{wait_for_identical_refs, identical_refs, clone_with_commit};
+use crate::router::{git_client, clone_url, git_client_ok, output_text};
+use crate::support::source::{git, git_succeeds, references, small};
+use crate::support::up::{ReplicaInfo, LocalFleet};
+use crate::support::{secs, wait_until, wait_until_with_diagnostics};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-/// The database's files: SQLite keeps what was written last beside it.
-const FILES: [&str; 3] = ["trued.db", "trued.db-wal", "trued.db-shm"];
+/// The database file and SQLite's write-ahead log files.
+const DATABASE_FILES: [&str; 3] = ["trued.db", "trued.db-wal", "trued.db-shm"];
 
-fn stop(up: &mut Up) {
+fn stop(up: &mut LocalFleet) {
     up.process().signal("TERM");
-    up.process().ends(secs(30));
+    up.process().wait_for_exit(secs(30));
 }
 
-/// Puts the files of one place where those of another are.
-fn put(from: &Path, to: &Path) {
-    for name in FILES {
+/// Replaces the database files in `to` with those in `from`.
+fn copy_database(from: &Path, to: &Path) {
+    for name in DATABASE_FILES {
         let _ = std::fs::remove_file(to.join(name));
         if from.join(name).exists() {
             std::fs::copy(from.join(name), to.join(name)).expect("copied");
@@ -28,189 +28,190 @@ fn put(from: &Path, to: &Path) {
 }
 
 #[test]
-fn a_restored_database_loses_no_push_and_overwrites_nothing() {
-    let mut up = Up::start(&["--fileservers", "3"]);
+fn restored_database_loses_no_push() {
+    let mut up = LocalFleet::start(&["--fileservers", "3"]);
     let sources = up.sources();
     for name in ["lost", "kept"] {
         let source = small(&sources, name, 3);
-        up.done(&["repo", "import", source.to_str().expect("text")]);
+        up.run_ok(&["repo", "import", source.to_str().expect("text")]);
     }
-    let place = up.directory.path().join("clients");
-    std::fs::create_dir(&place).expect("a directory");
-    let here = work(&place, &clone_url(&up, "lost"), "before");
-    done(&here, &["push", "-q", "origin", "before"]);
-    up.met(60);
+    let dir = up.directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    let work_dir = clone_with_commit(&dir, &clone_url(&up, "lost"), "before");
+    git_client_ok(&work_dir, &["push", "-q", "origin", "before"]);
+    up.wait_until_goals_met(60);
 
     stop(&mut up);
     let backup = up.directory.path().join("backup");
-    std::fs::create_dir(&backup).expect("a directory");
-    put(&up.data(), &backup);
-    up.again();
-    // Its address is another one now, and each push is an epoch that the backup does not know.
-    done(&here, &["remote", "set-url", "origin", &clone_url(&up, "lost")]);
+    std::fs::create_dir(&backup).expect("create directory");
+    copy_database(&up.data(), &backup);
+    up.launch();
+    // The router's address has changed. Each push creates an epoch that the backup lacks.
+    git_client_ok(&work_dir, &["remote", "set-url", "origin", &clone_url(&up, "lost")]);
     for n in 0..5 {
-        git(&here, &["commit", "-q", "--allow-empty", "-m", &format!("after {n}")]);
-        done(&here, &["push", "-q", "origin", "before"]);
+        git(&work_dir, &["commit", "-q", "--allow-empty", "-m", &format!("after {n}")]);
+        git_client_ok(&work_dir, &["push", "-q", "origin", "before"]);
     }
-    let tip = git(&here, &["rev-parse", "HEAD"]);
-    let acknowledged = equal(|| up.copies("lost"), 3);
+    let tip = git(&work_dir, &["rev-parse", "HEAD"]);
+    let acknowledged = wait_for_identical_refs(|| up.replicas("lost"), 3);
     assert!(acknowledged.contains(&tip), "{acknowledged}");
     stop(&mut up);
-    put(&backup, &up.data());
-    up.again();
+    copy_database(&backup, &up.data());
+    up.launch();
 
-    // Nobody pushes, and nobody asks: the disks are compared.
-    until("HISTORY_LOST is raised", secs(60), || {
+    // The inventory comparison must detect the rollback without any push or request.
+    wait_until("HISTORY_LOST is raised", secs(60), || {
         let status = up.json(&["status"]);
         let details = status["health"]["details"].as_array().cloned().unwrap_or_default();
-        let lost = details.iter().find(|one| one["code"] == "HISTORY_LOST");
-        match lost.and_then(|one| one["sentence"].as_str()) {
-            Some(sentence) if sentence.contains("lost") && !sentence.contains("kept") => Ok(()),
+        let lost = details.iter().find(|item| item["code"] == "HISTORY_LOST");
+        match lost.and_then(|item| item["sentence"].as_str()) {
+            Some(message) if message.contains("lost") && !message.contains("kept") => Ok(()),
             _ => Err(format!("{status:#}")),
         }
     });
-    let why = up.done(&["why", "lost"]);
+    let why = up.run_ok(&["why", "lost"]);
     assert!(why.contains("which the database does not know"), "{why}");
-    done(&here, &["remote", "set-url", "origin", &clone_url(&up, "lost")]);
-    let refused = client(&here, &["push", "-q", "origin", "HEAD:refs/heads/late"]);
-    assert!(!refused.status.success() && said(&refused).contains("HISTORY_LOST"), "{}", said(&refused));
-    // The other repository goes on.
-    let other = work(&place, &clone_url(&up, "kept"), "other");
-    done(&other, &["push", "-q", "origin", "other"]);
-    let copies = up.copies("lost");
-    assert_eq!(copies.len(), 3);
-    for copy in &copies {
-        assert_eq!(references(&copy.path), acknowledged, "{copy:?}");
+    git_client_ok(&work_dir, &["remote", "set-url", "origin", &clone_url(&up, "lost")]);
+    let rejected = git_client(&work_dir, &["push", "-q", "origin", "HEAD:refs/heads/late"]);
+    assert!(!rejected.status.success() && output_text(&rejected).contains("HISTORY_LOST"), "{}", output_text(&rejected));
+    // The other repository is unaffected.
+    let other = clone_with_commit(&dir, &clone_url(&up, "kept"), "other");
+    git_client_ok(&other, &["push", "-q", "origin", "other"]);
+    let replicas = up.replicas("lost");
+    assert_eq!(replicas.len(), 3);
+    for replica in &replicas {
+        assert_eq!(references(&replica.path), acknowledged, "{replica:?}");
     }
 
-    up.done(&["repo", "adopt", "lost", "--from", &copies[0].fileserver, "--reason", "a restore", "--yes"]);
-    until_or_tell(
-        "it is adopted",
+    up.run_ok(&["repo", "adopt", "lost", "--from", &replicas[0].fileserver, "--reason", "a restore", "--yes"]);
+    wait_until_with_diagnostics(
+        "the replica is adopted",
         secs(60),
         || {
             let status = up.json(&["status"]);
             let lost = status["health"]["codes"]
                 .as_array()
-                .is_some_and(|all| all.iter().any(|one| one == "HISTORY_LOST"));
+                .is_some_and(|all| all.iter().any(|item| item == "HISTORY_LOST"));
             if lost { Err(format!("{status:#}")) } else { Ok(()) }
         },
         || format!("{:#}", up.json(&["attempts"])),
     );
-    done(&here, &["push", "-q", "origin", "HEAD:refs/heads/late"]);
-    up.met(60);
-    let all = equal(|| up.copies("lost"), 3);
+    git_client_ok(&work_dir, &["push", "-q", "origin", "HEAD:refs/heads/late"]);
+    up.wait_until_goals_met(60);
+    let all = wait_for_identical_refs(|| up.replicas("lost"), 3);
     assert!(all.contains(&format!("{tip} refs/heads/before")), "{all}");
     assert!(all.contains(&format!("{tip} refs/heads/late")), "{all}");
 }
 
-/// The root below which a copy stands.
-fn root(copy: &Copy) -> &Path {
-    copy.path.ancestors().find(|place| place.join("staging").is_dir()).expect("a root")
+/// Returns the agent root that contains a replica.
+fn root(replica: &ReplicaInfo) -> &Path {
+    replica.path.ancestors().find(|dir| dir.join("staging").is_dir()).expect("missing agent root")
 }
 
-fn shell(words: &str) {
-    let status = Command::new("sh").args(["-c", words]).status();
-    assert!(status.expect("sh runs").success(), "{words}");
+fn shell(script: &str) {
+    let status = Command::new("sh").args(["-c", script]).status();
+    assert!(status.expect("run sh").success(), "{script}");
 }
 
-/// Makes a snapshot of the disk that a copy is on. Its agent is stopped.
-fn keep(copy: &Copy) {
-    shell(&format!("cp -a {0} {0}.snapshot", root(copy).display()));
+/// Snapshots a replica's disk. Its agent must be stopped.
+fn snapshot_disk(replica: &ReplicaInfo) {
+    shell(&format!("cp -a {0} {0}.snapshot", root(replica).display()));
 }
 
-/// Puts the snapshot in the disk's place.
-fn put_back(copy: &Copy) {
-    shell(&format!("rm -r {0} && mv {0}.snapshot {0}", root(copy).display()));
+/// Replaces the disk with its snapshot.
+fn restore_disk(replica: &ReplicaInfo) {
+    shell(&format!("rm -r {0} && mv {0}.snapshot {0}", root(replica).display()));
 }
 
-// Reads may go to them until they are looked at; a push finds them at once.
+// Reads may reach the rolled-back replicas until they are checked. A push detects them immediately.
 #[test]
-fn two_copies_put_back_from_a_snapshot_are_brought_to_the_third_that_has_an_acknowledged_push() {
-    let mut up = Up::start(&["--fileservers", "3"]);
+fn rolled_back_majority_is_resynced_from_current_replica() {
+    let mut up = LocalFleet::start(&["--fileservers", "3"]);
     let source = small(&up.sources(), "thing", 3);
-    up.done(&["repo", "import", source.to_str().expect("text")]);
-    up.met(60);
-    let copies = up.copies("thing");
+    up.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    up.wait_until_goals_met(60);
+    let replicas = up.replicas("thing");
     stop(&mut up);
-    copies[..2].iter().for_each(keep);
-    up.again();
-    let place = up.directory.path().join("clients");
-    std::fs::create_dir(&place).expect("a directory");
-    let here = work(&place, &clone_url(&up, "thing"), "one");
-    done(&here, &["push", "-q", "origin", "one"]);
-    let acknowledged = equal(|| up.copies("thing"), 3);
+    replicas[..2].iter().for_each(snapshot_disk);
+    up.launch();
+    let dir = up.directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    let work_dir = clone_with_commit(&dir, &clone_url(&up, "thing"), "one");
+    git_client_ok(&work_dir, &["push", "-q", "origin", "one"]);
+    let acknowledged = wait_for_identical_refs(|| up.replicas("thing"), 3);
     stop(&mut up);
-    copies[..2].iter().for_each(put_back);
-    up.again();
-    until("all have it again", secs(90), || match equal_copies(&up.copies("thing"), 3)? {
+    replicas[..2].iter().for_each(restore_disk);
+    up.launch();
+    wait_until("all replicas have the push again", secs(90), || match identical_refs(&up.replicas("thing"), 3)? {
         all if all == acknowledged => Ok(()),
         all => Err(all),
     });
-    up.met(60);
+    up.wait_until_goals_met(60);
 }
 
-/// The references that were overwritten in a copy, as its agent keeps them.
-fn overwritten(copy: &Copy) -> String {
-    let below =
-        |place: PathBuf| std::fs::read_dir(place).into_iter().flatten().flatten().map(|entry| entry.path());
-    let lists = below(root(copy).join("journal/overwritten")).flat_map(below);
-    lists.map(|list| std::fs::read_to_string(list).expect("a list")).collect()
+/// Returns the agent's record of refs that were overwritten in a replica.
+fn overwritten(replica: &ReplicaInfo) -> String {
+    let list_dir =
+        |dir: PathBuf| std::fs::read_dir(dir).into_iter().flatten().flatten().map(|entry| entry.path());
+    let lists = list_dir(root(replica).join("journal/overwritten")).flat_map(list_dir);
+    lists.map(|list| std::fs::read_to_string(list).expect("read ref list")).collect()
 }
 
-// Case 23: an older majority overwrote a newer minority in silence. Here no copy has what was acknowledged last.
+// Case 23: an older majority silently overwrote a newer minority. Here no replica has the last
+// acknowledged push.
 #[test]
-fn where_every_copy_went_back_a_person_chooses_and_what_the_others_had_is_kept() {
-    let mut up = Up::start(&["--fileservers", "3"]);
+fn operator_chooses_when_all_replicas_are_rolled_back() {
+    let mut up = LocalFleet::start(&["--fileservers", "3"]);
     let source = small(&up.sources(), "thing", 3);
-    up.done(&["repo", "import", source.to_str().expect("text")]);
-    let place = up.directory.path().join("clients");
-    std::fs::create_dir(&place).expect("a directory");
-    let here = work(&place, &clone_url(&up, "thing"), "older");
-    // The address is another one after each start.
-    let push = |up: &Up, what: &str| {
-        done(&here, &["push", "-q", &clone_url(up, "thing"), what]);
-        equal(|| up.copies("thing"), 3)
+    up.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let dir = up.directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    let work_dir = clone_with_commit(&dir, &clone_url(&up, "thing"), "older");
+    // The router's address changes on every start.
+    let push = |up: &LocalFleet, what: &str| {
+        git_client_ok(&work_dir, &["push", "-q", &clone_url(up, "thing"), what]);
+        wait_for_identical_refs(|| up.replicas("thing"), 3)
     };
     push(&up, "older");
-    up.met(60);
-    let (copies, tip) = (up.copies("thing"), git(&here, &["rev-parse", "older"]));
+    up.wait_until_goals_met(60);
+    let (replicas, tip) = (up.replicas("thing"), git(&work_dir, &["rev-parse", "older"]));
     stop(&mut up);
-    copies[..2].iter().for_each(keep);
-    up.again();
+    replicas[..2].iter().for_each(snapshot_disk);
+    up.launch();
     push(&up, ":older");
     let newer = push(&up, "main:refs/heads/newer");
     stop(&mut up);
-    keep(&copies[2]);
-    up.again();
+    snapshot_disk(&replicas[2]);
+    up.launch();
     push(&up, "main:refs/heads/newest");
     stop(&mut up);
-    copies.iter().for_each(put_back);
-    let read = || copies.iter().map(|copy| references(&copy.path)).collect::<Vec<_>>();
+    replicas.iter().for_each(restore_disk);
+    let read = || replicas.iter().map(|replica| references(&replica.path)).collect::<Vec<_>>();
     let before = read();
     assert!(before[0] == before[1] && before[2] == newer, "{before:#?}");
-    up.again();
+    up.launch();
 
-    until("a person is asked", secs(120), || {
+    wait_until("health reports that no healthy replica exists", secs(120), || {
         let status = up.json(&["status"]);
         let codes = status["health"]["codes"].as_array().expect("codes");
-        if codes.iter().any(|code| code == "NO_COPY") { Ok(()) } else { Err(up.done(&["why", "thing"])) }
+        if codes.iter().any(|code| code == "NO_COPY") { Ok(()) } else { Err(up.run_ok(&["why", "thing"])) }
     });
-    let story = up.done(&["why", "thing"]);
-    assert!(story.contains("good copies now: 0 of 3"), "{story}");
-    let refused = client(&here, &["push", "-q", &clone_url(&up, "thing"), "main:refs/heads/late"]);
-    assert!(!refused.status.success(), "nobody knows what it would be pushed to: {}", said(&refused));
-    assert_eq!(read(), before, "no majority overwrites anything");
+    let history = up.run_ok(&["why", "thing"]);
+    assert!(history.contains("good copies now: 0 of 3"), "{history}");
+    let rejected = git_client(&work_dir, &["push", "-q", &clone_url(&up, "thing"), "main:refs/heads/late"]);
+    assert!(!rejected.status.success(), "a push must fail without an authoritative replica: {}", output_text(&rejected));
+    assert_eq!(read(), before, "the majority must not overwrite anything");
 
-    let chosen = &copies[2].fileserver;
-    up.done(&["repo", "adopt", "thing", "--from", chosen, "--reason", "the newest that is left", "--yes"]);
-    until("all have what was chosen", secs(180), || match equal_copies(&up.copies("thing"), 3)? {
+    let chosen = &replicas[2].fileserver;
+    up.run_ok(&["repo", "adopt", "thing", "--from", chosen, "--reason", "the newest that is left", "--yes"]);
+    wait_until("all replicas match the adopted one", secs(180), || match identical_refs(&up.replicas("thing"), 3)? {
         all if all == newer => Ok(()),
         all => Err(all),
     });
-    for copy in &copies[..2] {
-        let kept = overwritten(copy);
-        assert!(kept.contains(&format!("{tip} refs/heads/older")), "{copy:?}: {kept}");
-        assert!(git_passes(&copy.path, &["cat-file", "-e", &tip]), "what the list names is there: {copy:?}");
+    for replica in &replicas[..2] {
+        let preserved = overwritten(replica);
+        assert!(preserved.contains(&format!("{tip} refs/heads/older")), "{replica:?}: {preserved}");
+        assert!(git_succeeds(&replica.path, &["cat-file", "-e", &tip]), "overwritten commits should still exist: {replica:?}");
     }
-    up.met(60);
+    up.wait_until_goals_met(60);
 }

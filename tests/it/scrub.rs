@@ -1,9 +1,9 @@
 //! Silent pack corruption is found on request, or after the replica has served a clone.
 
-use crate::router::client;
-use crate::support::source::{git_passes, heavy};
-use crate::support::up::{Up, assert_whole};
-use crate::support::{secs, until};
+use crate::router::git_client;
+use crate::support::source::{git_succeeds, heavy};
+use crate::support::up::{LocalFleet, assert_healthy};
+use crate::support::{secs, wait_until};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
@@ -20,33 +20,33 @@ fn corrupt_pack(replica: &Path) {
     file.set_modified(metadata.modified().unwrap()).unwrap();
 }
 
-fn fleet_with_repository(arguments: &[&str]) -> (Up, PathBuf) {
-    let up = Up::start(arguments);
+fn fleet_with_repository(arguments: &[&str]) -> (LocalFleet, PathBuf) {
+    let up = LocalFleet::start(arguments);
     let source = heavy(&up.sources(), "data", 1 << 20);
-    up.done(&["repo", "import", source.to_str().unwrap()]);
+    up.run_ok(&["repo", "import", source.to_str().unwrap()]);
     (up, source)
 }
 
 #[test]
 fn a_requested_scrub_heals_a_flipped_byte_without_a_scheduled_evaluation() {
     let (up, source) = fleet_with_repository(&["--schedule", "0 0 0 1 1 *"]);
-    for replica in &up.copies("data")[..2] {
+    for replica in &up.replicas("data")[..2] {
         corrupt_pack(&replica.path);
-        let report = up.done(&["repo", "scrub", "data", "--wait", "--timeout", "100s"]);
+        let report = up.run_ok(&["repo", "scrub", "data", "--wait", "--timeout", "100s"]);
         assert!(report.contains("3 replicas checked and healthy") && report.contains(".pack"), "{report}");
-        assert_whole(&up.copies("data"), &source, 3);
+        assert_healthy(&up.replicas("data"), &source, 3);
     }
 }
 
 #[test]
 fn a_corrupt_replica_that_serves_clones_heals_without_a_scrub_request() {
     let (up, _) = fleet_with_repository(&[]);
-    up.met(60);
+    up.wait_until_goals_met(60);
     let url = up.json(&["repo", "show", "data"])["clone_url"].as_str().unwrap().to_owned();
-    let replica = up.copies("data").remove(0);
+    let replica = up.replicas("data").remove(0);
     corrupt_pack(&replica.path);
-    until("the replica is rebuilt", secs(120), || {
-        client(tempfile::tempdir().unwrap().path(), &["clone", "--bare", &url]);
-        if git_passes(&replica.path, &["fsck", "--full"]) { Ok(()) } else { Err("still corrupt".to_owned()) }
+    wait_until("the replica is rebuilt", secs(120), || {
+        git_client(tempfile::tempdir().unwrap().path(), &["clone", "--bare", &url]);
+        if git_succeeds(&replica.path, &["fsck", "--full"]) { Ok(()) } else { Err("still corrupt".to_owned()) }
     });
 }

@@ -1,33 +1,33 @@
-//! Everything that can happen next.
+//! State transitions of the push model.
 
-use super::copies::Content;
-use super::state::{Barrier, CatchUp, Push, Resync, Row, Rules, Settler, Slot, State, seats, with};
+use super::content::Content;
+use super::state::{Barrier, CatchUp, PushPhase, Resync, OpenPushRow, ModelConfig, RecoveryPhase, VoterState, State, voter_count, with};
 use trued::model::fleet::{Intent, ReplicaState};
 use trued::model::id::{FileserverId, RackId};
-use trued::model::push::{Ballot, Candidate, Fenced, Open, Settled, Verdict, choose, quorum, settle, tally};
+use trued::model::push::{Ballot, VoterCandidate, FencedVoter, InDoubtPush, RecoveryDecision, VoteOutcome, select_voters, quorum, decide_recovery, tally};
 use trued::model::wire::push::Vote;
 
-/// An event, for people.
+/// Human-readable description of a transition.
 pub type Event = &'static str;
 
-type Next = Vec<(Event, State)>;
+type Transitions = Vec<(Event, State)>;
 
-/// All states that can follow.
-pub fn successors(state: &State, rules: &Rules) -> Next {
+/// Returns every possible next state.
+pub fn successors(state: &State, rules: &ModelConfig) -> Transitions {
     let mut next = Vec::new();
     for push in 0..2 {
         router(state, rules, push, &mut next);
     }
-    for at in state.all() {
-        if state.copies[at].prepared.is_some() {
-            let given_up = with(state, |one| one.copies[at].prepared = None);
-            next.push(("an agent gives up what it prepared", given_up));
+    for at in state.indices() {
+        if state.replicas[at].prepared.is_some() {
+            let aborted = with(state, |draft| draft.replicas[at].prepared = None);
+            next.push(("an agent aborts its prepared update", aborted));
         }
         resync(state, rules, at, &mut next);
     }
     take_over(state, rules, &mut next);
-    for settler in 0..2 {
-        settling(state, rules, settler, &mut next);
+    for recoverer in 0..2 {
+        recovery(state, rules, recoverer, &mut next);
     }
     next
 }
@@ -40,138 +40,138 @@ fn at(id: FileserverId) -> usize {
     usize::try_from(id.0).unwrap()
 }
 
-fn router(state: &State, rules: &Rules, push: usize, next: &mut Next) {
+fn router(state: &State, rules: &ModelConfig, push: usize, next: &mut Transitions) {
     match state.pushes[push] {
-        Push::Idle => {
-            let decided = Push::Decided { version: state.version, base: state.definitive };
-            next.push(("a router reads the references", with(state, |one| one.pushes[push] = decided)));
+        PushPhase::Idle => {
+            let decided = PushPhase::Decided { version: state.version, base: state.authoritative };
+            next.push(("a router reads the refs", with(state, |draft| draft.pushes[push] = decided)));
         }
-        Push::Decided { version, base } => {
+        PushPhase::Decided { version, base } => {
             if version < state.version {
-                let again = Push::Decided { version: state.version, base: state.definitive };
+                let again = PushPhase::Decided { version: state.version, base: state.authoritative };
                 next.push((
-                    "a router reads the references again",
-                    with(state, |one| one.pushes[push] = again),
+                    "a router re-reads the refs",
+                    with(state, |draft| draft.pushes[push] = again),
                 ));
             }
             let paused = rules.catch_up == CatchUp::Enabled
-                && state.copies.iter().any(|copy| copy.barrier == Barrier::Held);
+                && state.replicas.iter().any(|replica| replica.barrier == Barrier::Held);
             if !paused && state.row.is_none() && (version == state.version || !rules.base) {
                 open(state, rules, push, base, next);
             }
         }
-        Push::Voting { version, base, epoch } => voting(state, rules, push, (version, base, epoch), next),
-        Push::Committing { base, epoch, .. } => committing(state, rules, push, base, epoch, next),
-        Push::Acknowledged | Push::Ended => {}
+        PushPhase::Voting { version, base, epoch } => voting(state, rules, push, (version, base, epoch), next),
+        PushPhase::Committing { base, epoch, .. } => committing(state, rules, push, base, epoch, next),
+        PushPhase::Acknowledged | PushPhase::Ended => {}
     }
 }
 
-/// Opens a push on every set of copies that may be ready.
-fn open(state: &State, rules: &Rules, push: usize, base: Content, next: &mut Next) {
+/// Opens a push for every possible set of ready replicas.
+fn open(state: &State, rules: &ModelConfig, push: usize, base: Content, next: &mut Transitions) {
     for ready in 1_u8..1 << state.count {
-        if state.all().any(|at| ready & 1 << at != 0 && !state.copies[at].in_sync) {
+        if state.indices().any(|at| ready & 1 << at != 0 && !state.replicas[at].in_sync) {
             continue;
         }
-        let candidates: Vec<Candidate> =
-            state.all().map(|at| candidate(state, at, ready & 1 << at != 0)).collect();
-        let seats = if rules.seats { rules.initial_seats } else { ready.count_ones() };
-        let Ok(chosen) = choose(&candidates, seats) else { continue };
+        let candidates: Vec<VoterCandidate> =
+            state.indices().map(|at| candidate(state, at, ready & 1 << at != 0)).collect();
+        let seats = if rules.fixed_voter_count { rules.initial_voters } else { ready.count_ones() };
+        let Ok(chosen) = select_voters(&candidates, seats) else { continue };
         next.push((
             "a push is opened",
-            with(state, |one| {
-                one.epoch += 1;
+            with(state, |draft| {
+                draft.epoch += 1;
                 let new = base.with(push);
-                let (version, epoch) = (one.version, one.epoch);
-                one.row = Some(Row { push: u8::try_from(push).unwrap(), epoch, version, new });
-                one.pushes[push] = Push::Voting { version, base, epoch };
+                let (version, epoch) = (draft.version, draft.epoch);
+                draft.row = Some(OpenPushRow { push: u8::try_from(push).unwrap(), epoch, version, new });
+                draft.pushes[push] = PushPhase::Voting { version, base, epoch };
                 for voter in chosen.voters {
-                    one.copies[at(voter)].votes = true;
-                    one.copies[at(voter)].slots[push] = Slot::Asked;
+                    draft.replicas[at(voter)].votes = true;
+                    draft.replicas[at(voter)].slots[push] = VoterState::PrepareSent;
                 }
                 for follower in chosen.followers {
-                    one.copies[at(follower)].slots[push] = Slot::Follows;
+                    draft.replicas[at(follower)].slots[push] = VoterState::Follower;
                 }
             }),
         ));
     }
 }
 
-fn candidate(state: &State, at: usize, ready: bool) -> Candidate {
-    Candidate {
+fn candidate(state: &State, at: usize, ready: bool) -> VoterCandidate {
+    VoterCandidate {
         fileserver: id(at),
         rack: RackId(i64::try_from(at).unwrap()),
         state: ReplicaState::Live,
         intent: Intent::Serve,
         counts: true,
-        in_sync: state.copies[at].in_sync,
+        in_sync: state.replicas[at].in_sync,
         ready,
     }
 }
 
 fn voting(
     state: &State,
-    rules: &Rules,
+    rules: &ModelConfig,
     push: usize,
     (version, base, epoch): (u8, Content, u8),
-    next: &mut Next,
+    next: &mut Transitions,
 ) {
-    let mine = u8::try_from(push).unwrap();
-    for at in state.all() {
-        let copy = &state.copies[at];
-        // A vote that is lost is a prepare that is lost: what was prepared is given up.
-        if copy.slots[push] == Slot::Asked && epoch > copy.fence && copy.prepared.is_none() {
+    let push_id = u8::try_from(push).unwrap();
+    for at in state.indices() {
+        let replica = &state.replicas[at];
+        // A lost vote is equivalent to a lost prepare, because the prepared update is aborted.
+        if replica.slots[push] == VoterState::PrepareSent && epoch > replica.fence && replica.prepared.is_none() {
             next.push((
-                "a copy votes",
-                with(state, |one| {
-                    one.copies[at].prepared = Some((mine, epoch));
-                    one.copies[at].slots[push] = Slot::Voted(one.copies[at].content);
+                "a replica votes",
+                with(state, |draft| {
+                    draft.replicas[at].prepared = Some((push_id, epoch));
+                    draft.replicas[at].slots[push] = VoterState::Voted(draft.replicas[at].content);
                 }),
             ));
         }
     }
     let new = base.with(push);
     let tally =
-        tally(&ballots(state, rules, push, base), seats(state, rules), &base.checksum(), &new.checksum());
-    if let Verdict::Commit { to } = tally.verdict {
+        tally(&ballots(state, rules, push, base), voter_count(state, rules), &base.checksum(), &new.checksum());
+    if let VoteOutcome::Commit { voters: to } = tally.outcome {
         next.push((
-            "a quorum agrees, and is told to commit",
-            with(state, |one| {
-                one.pushes[push] = Push::Committing { version, base, epoch };
-                for copy in &mut one.copies {
-                    copy.slots[push] = match copy.slots[push] {
-                        Slot::Follows => Slot::Follows,
-                        _ => Slot::Out,
+            "a quorum agrees and the router sends commit",
+            with(state, |draft| {
+                draft.pushes[push] = PushPhase::Committing { version, base, epoch };
+                for replica in &mut draft.replicas {
+                    replica.slots[push] = match replica.slots[push] {
+                        VoterState::Follower => VoterState::Follower,
+                        _ => VoterState::Inactive,
                     };
                 }
                 for voter in to {
-                    one.copies[at(voter)].slots[push] = Slot::Told;
+                    draft.replicas[at(voter)].slots[push] = VoterState::CommitSent;
                 }
             }),
         ));
     }
-    let ours = state.row.is_some_and(|row| row.epoch == epoch);
+    let owns_row = state.row.is_some_and(|row| row.epoch == epoch);
     next.push((
-        "a router gives up its push",
-        with(state, |one| {
-            one.pushes[push] = Push::Ended;
-            if ours {
-                close(one);
-                for stray in &tally.strayed {
-                    one.copies[at(*stray)].in_sync = false;
+        "a router aborts its push",
+        with(state, |draft| {
+            draft.pushes[push] = PushPhase::Ended;
+            if owns_row {
+                close(draft);
+                for diverged in &tally.diverged {
+                    draft.replicas[at(*diverged)].in_sync = false;
                 }
             }
-            for copy in &mut one.copies {
-                copy.slots[push] = Slot::Out;
+            for replica in &mut draft.replicas {
+                replica.slots[push] = VoterState::Inactive;
             }
         }),
     ));
 }
 
-fn ballots(state: &State, rules: &Rules, push: usize, base: Content) -> Vec<(FileserverId, Ballot)> {
+fn ballots(state: &State, rules: &ModelConfig, push: usize, base: Content) -> Vec<(FileserverId, Ballot)> {
     let ballot = |at: usize| {
-        let ballot = match state.copies[at].slots[push] {
-            Slot::Asked => Ballot::Awaited,
-            Slot::Voted(before) => {
+        let ballot = match state.replicas[at].slots[push] {
+            VoterState::PrepareSent => Ballot::Pending,
+            VoterState::Voted(before) => {
                 let before = if rules.base { before } else { base };
                 let (after, before) = (before.with(push).checksum(), before.checksum());
                 Ballot::Cast(Vote { before, after, journal_version: 0 })
@@ -180,56 +180,56 @@ fn ballots(state: &State, rules: &Rules, push: usize, base: Content) -> Vec<(Fil
         };
         Some((id(at), ballot))
     };
-    state.all().filter_map(ballot).collect()
+    state.indices().filter_map(ballot).collect()
 }
 
-fn committing(state: &State, rules: &Rules, push: usize, base: Content, epoch: u8, next: &mut Next) {
-    let mine = u8::try_from(push).unwrap();
-    for at in state.all() {
-        let copy = &state.copies[at];
-        if copy.slots[push] == Slot::Told {
-            commit(state, push, at, copy.prepared == Some((mine, epoch)), next);
+fn committing(state: &State, rules: &ModelConfig, push: usize, base: Content, epoch: u8, next: &mut Transitions) {
+    let push_id = u8::try_from(push).unwrap();
+    for at in state.indices() {
+        let replica = &state.replicas[at];
+        if replica.slots[push] == VoterState::CommitSent {
+            commit(state, push, at, replica.prepared == Some((push_id, epoch)), next);
         }
-        // One that follows prepares and commits in one breath, where it comes out equal.
-        if copy.slots[push] == Slot::Follows {
-            let may = epoch > copy.fence && copy.prepared.is_none() && copy.content == base;
-            commit(state, push, at, may, next);
+        // A follower prepares and commits in one step, if its content matches the base.
+        if replica.slots[push] == VoterState::Follower {
+            let can_commit = epoch > replica.fence && replica.prepared.is_none() && replica.content == base;
+            commit(state, push, at, can_commit, next);
         }
     }
-    let done = |at: &usize| state.copies[*at].slots[push] == Slot::Done;
-    let voters = state.all().filter(|at| done(at) && state.copies[*at].votes).count();
-    if voters < quorum(seats(state, rules)) as usize {
+    let done = |at: &usize| state.replicas[*at].slots[push] == VoterState::Committed;
+    let voters = state.indices().filter(|at| done(at) && state.replicas[*at].votes).count();
+    if voters < quorum(voter_count(state, rules)) as usize {
         return;
     }
-    let ours = state.row.is_some_and(|row| row.epoch == epoch);
+    let owns_row = state.row.is_some_and(|row| row.epoch == epoch);
     next.push((
-        "a router writes the outcome",
-        with(state, |one| {
-            one.pushes[push] = if ours { Push::Acknowledged } else { Push::Ended };
-            if ours {
-                let equal: Vec<bool> = one.copies.iter().map(|copy| copy.slots[push] == Slot::Done).collect();
-                advance(one, base.with(push), &equal);
+        "a router records the outcome",
+        with(state, |draft| {
+            draft.pushes[push] = if owns_row { PushPhase::Acknowledged } else { PushPhase::Ended };
+            if owns_row {
+                let equal: Vec<bool> = draft.replicas.iter().map(|replica| replica.slots[push] == VoterState::Committed).collect();
+                advance(draft, base.with(push), &equal);
             }
         }),
     ));
 }
 
-/// A commit arrives; that it was done is heard, or not.
-fn commit(state: &State, push: usize, at: usize, may: bool, next: &mut Next) {
-    for heard in [true, false] {
+/// A replica receives a commit. Its response is either delivered or lost.
+fn commit(state: &State, push: usize, at: usize, can_commit: bool, next: &mut Transitions) {
+    for delivered in [true, false] {
         next.push((
-            if heard { "a copy commits, and says so" } else { "a copy commits, and is not heard" },
-            with(state, |one| {
-                let version = match one.pushes[push] {
-                    Push::Committing { version, .. } => version,
+            if delivered { "a replica commits and responds" } else { "a replica commits but its response is lost" },
+            with(state, |draft| {
+                let version = match draft.pushes[push] {
+                    PushPhase::Committing { version, .. } => version,
                     _ => 0,
                 };
-                let copy = &mut one.copies[at];
-                copy.slots[push] = if may && heard { Slot::Done } else { Slot::Out };
-                if may {
-                    copy.content = copy.content.with(push);
-                    copy.journal = version + 1;
-                    copy.prepared = None;
+                let replica = &mut draft.replicas[at];
+                replica.slots[push] = if can_commit && delivered { VoterState::Committed } else { VoterState::Inactive };
+                if can_commit {
+                    replica.content = replica.content.with(push);
+                    replica.journal = version + 1;
+                    replica.prepared = None;
                 }
             }),
         ));
@@ -238,106 +238,106 @@ fn commit(state: &State, push: usize, at: usize, may: bool, next: &mut Next) {
 
 fn close(state: &mut State) {
     state.row = None;
-    for copy in &mut state.copies {
-        copy.votes = false;
+    for replica in &mut state.replicas {
+        replica.votes = false;
     }
 }
 
-/// Closes the row at the next version.
-fn advance(state: &mut State, definitive: Content, equal: &[bool]) {
+/// Closes the open push and increments the version.
+fn advance(state: &mut State, authoritative: Content, equal: &[bool]) {
     let version = state.row.map_or(state.version, |row| row.version);
     close(state);
     state.version = version + 1;
-    state.definitive = definitive;
-    for (copy, equal) in state.copies.iter_mut().zip(equal) {
-        copy.in_sync &= equal;
+    state.authoritative = authoritative;
+    for (replica, equal) in state.replicas.iter_mut().zip(equal) {
+        replica.in_sync &= equal;
     }
 }
 
-fn take_over(state: &State, rules: &Rules, next: &mut Next) {
+fn take_over(state: &State, rules: &ModelConfig, next: &mut Transitions) {
     let (Some(row), true) = (state.row, state.takeovers < rules.takeovers) else { return };
     next.push((
         "a push is taken over",
-        with(state, |one| {
-            let settler = usize::from(one.takeovers);
-            one.takeovers += 1;
-            one.epoch += 1;
-            one.row = Some(Row { epoch: one.epoch, ..row });
-            one.settlers[settler] = Settler::Fencing { epoch: one.epoch, new: row.new };
+        with(state, |draft| {
+            let recoverer = usize::from(draft.takeovers);
+            draft.takeovers += 1;
+            draft.epoch += 1;
+            draft.row = Some(OpenPushRow { epoch: draft.epoch, ..row });
+            draft.recoveries[recoverer] = RecoveryPhase::Fencing { epoch: draft.epoch, new: row.new };
         }),
     ));
 }
 
-fn settling(state: &State, rules: &Rules, settler: usize, next: &mut Next) {
-    match state.settlers[settler] {
-        Settler::None => {}
-        Settler::Fencing { epoch, new } => {
-            for at in state.all() {
-                fence(state, rules, settler, at, epoch, next);
+fn recovery(state: &State, rules: &ModelConfig, recoverer: usize, next: &mut Transitions) {
+    match state.recoveries[recoverer] {
+        RecoveryPhase::None => {}
+        RecoveryPhase::Fencing { epoch, new } => {
+            for at in state.indices() {
+                fence(state, rules, recoverer, at, epoch, next);
             }
             if state.row.is_some_and(|row| row.epoch == epoch) {
-                decide(state, rules, settler, epoch, new, next);
+                decide(state, rules, recoverer, epoch, new, next);
             }
         }
-        Settler::Bringing { epoch, new } => bringing(state, rules, settler, epoch, new, next),
+        RecoveryPhase::RollingForward { epoch, new } => roll_forward(state, rules, recoverer, epoch, new, next),
     }
 }
 
-fn fence(state: &State, rules: &Rules, settler: usize, at: usize, epoch: u8, next: &mut Next) {
-    let copy = &state.copies[at];
-    if copy.heard[settler].is_some() || epoch <= copy.fence {
+fn fence(state: &State, rules: &ModelConfig, recoverer: usize, at: usize, epoch: u8, next: &mut Transitions) {
+    let replica = &state.replicas[at];
+    if replica.fence_responses[recoverer].is_some() || epoch <= replica.fence {
         return;
     }
     next.push((
-        "a copy is fenced, and tells what it has",
-        with(state, |one| {
-            let copy = &mut one.copies[at];
-            copy.heard[settler] = Some((copy.content, copy.journal));
+        "a replica is fenced and reports its state",
+        with(state, |draft| {
+            let replica = &mut draft.replicas[at];
+            replica.fence_responses[recoverer] = Some((replica.content, replica.journal));
             if rules.fence {
-                copy.fence = copy.fence.max(epoch - 1);
-                copy.prepared = copy.prepared.filter(|(_, prepared)| *prepared >= epoch);
+                replica.fence = replica.fence.max(epoch - 1);
+                replica.prepared = replica.prepared.filter(|(_, prepared)| *prepared >= epoch);
             }
         }),
     ));
 }
 
-fn decide(state: &State, rules: &Rules, settler: usize, epoch: u8, new: Content, next: &mut Next) {
-    let voters: Vec<FileserverId> = state.all().filter(|at| state.copies[*at].votes).map(id).collect();
-    let told = |at: usize| {
-        let (content, journal) = state.copies[at].heard[settler]?;
-        Some(Fenced { voter: id(at), checksum: Some(content.checksum()), journal_version: journal.into() })
+fn decide(state: &State, rules: &ModelConfig, recoverer: usize, epoch: u8, new: Content, next: &mut Transitions) {
+    let voters: Vec<FileserverId> = state.indices().filter(|at| state.replicas[*at].votes).map(id).collect();
+    let fence_response = |at: usize| {
+        let (content, journal) = state.replicas[at].fence_responses[recoverer]?;
+        Some(FencedVoter { voter: id(at), checksum: Some(content.checksum()), journal_version: journal.into() })
     };
-    let answers: Vec<Fenced> = state.all().filter_map(told).collect();
-    let open = Open {
+    let answers: Vec<FencedVoter> = state.indices().filter_map(fence_response).collect();
+    let open = InDoubtPush {
         base_version: state.version.into(),
-        base: state.definitive.checksum(),
+        base: state.authoritative.checksum(),
         new: new.checksum(),
-        seats: seats(state, rules),
+        voter_count: voter_count(state, rules),
     };
-    match settle(&voters, &answers, &open) {
-        Settled::Wait | Settled::Person(_) => {}
-        Settled::Aborted { equal, .. } => {
+    match decide_recovery(&voters, &answers, &open) {
+        RecoveryDecision::Wait | RecoveryDecision::NeedsOperator(_) => {}
+        RecoveryDecision::Aborted { in_sync: equal, .. } => {
             next.push((
-                "a push is settled: it does not stand",
-                with(state, |one| {
-                    let equal = with_followers(one, settler, &equal, one.definitive);
-                    let definitive = one.definitive;
-                    advance(one, definitive, &equal);
-                    one.settlers[settler] = Settler::None;
-                    one.settled[1] = true;
+                "recovery aborts a push",
+                with(state, |draft| {
+                    let equal = with_followers(draft, recoverer, &equal, draft.authoritative);
+                    let authoritative = draft.authoritative;
+                    advance(draft, authoritative, &equal);
+                    draft.recoveries[recoverer] = RecoveryPhase::None;
+                    draft.recovered[1] = true;
                 }),
             ));
         }
-        Settled::Committed { bring, equal, .. } => {
+        RecoveryDecision::Committed { lagging: bring, in_sync: equal, .. } => {
             next.push((
-                "a push is to stand, and copies are brought to it",
-                with(state, |one| {
-                    one.settlers[settler] = Settler::Bringing { epoch, new };
+                "recovery starts rolling a push forward",
+                with(state, |draft| {
+                    draft.recoveries[recoverer] = RecoveryPhase::RollingForward { epoch, new };
                     for voter in &bring {
-                        one.copies[at(*voter)].bring[settler] = true;
+                        draft.replicas[at(*voter)].needs_roll_forward[recoverer] = true;
                     }
                     for voter in &equal {
-                        one.copies[at(*voter)].equal[settler] = true;
+                        draft.replicas[at(*voter)].equal[recoverer] = true;
                     }
                 }),
             ));
@@ -345,65 +345,65 @@ fn decide(state: &State, rules: &Rules, settler: usize, epoch: u8, new: Content,
     }
 }
 
-/// Who is equal: voters that are, and others that told the same.
-fn with_followers(state: &State, settler: usize, equal: &[FileserverId], content: Content) -> Vec<bool> {
+/// Marks the replicas that match: the given voters, and non-voters that reported the same content.
+fn with_followers(state: &State, recoverer: usize, equal: &[FileserverId], content: Content) -> Vec<bool> {
     let follows = |at: usize| {
-        let copy = &state.copies[at];
-        !copy.votes && copy.heard[settler].is_some_and(|(heard, _)| heard == content)
+        let replica = &state.replicas[at];
+        !replica.votes && replica.fence_responses[recoverer].is_some_and(|(delivered, _)| delivered == content)
     };
-    (0..state.copies.len()).map(|at| equal.contains(&id(at)) || follows(at)).collect()
+    (0..state.replicas.len()).map(|at| equal.contains(&id(at)) || follows(at)).collect()
 }
 
-fn bringing(state: &State, rules: &Rules, settler: usize, epoch: u8, new: Content, next: &mut Next) {
-    for at in state.all().filter(|at| state.copies[*at].bring[settler]) {
-        if epoch <= state.copies[at].fence {
+fn roll_forward(state: &State, rules: &ModelConfig, recoverer: usize, epoch: u8, new: Content, next: &mut Transitions) {
+    for at in state.indices().filter(|at| state.replicas[*at].needs_roll_forward[recoverer]) {
+        if epoch <= state.replicas[at].fence {
             continue;
         }
-        for heard in [true, false] {
+        for delivered in [true, false] {
             next.push((
-                "a copy is brought to a push that stands",
-                with(state, |one| {
-                    let version = one.row.map_or(0, |row| row.version);
-                    let copy = &mut one.copies[at];
-                    copy.bring[settler] = false;
-                    copy.equal[settler] = heard;
-                    copy.content = new;
-                    copy.journal = copy.journal.max(version + 1);
+                "a replica is rolled forward",
+                with(state, |draft| {
+                    let version = draft.row.map_or(0, |row| row.version);
+                    let replica = &mut draft.replicas[at];
+                    replica.needs_roll_forward[recoverer] = false;
+                    replica.equal[recoverer] = delivered;
+                    replica.content = new;
+                    replica.journal = replica.journal.max(version + 1);
                 }),
             ));
         }
     }
     let equal: Vec<FileserverId> =
-        state.all().filter(|at| state.copies[*at].equal[settler]).map(id).collect();
-    let ours = state.row.is_some_and(|row| row.epoch == epoch);
-    if ours && equal.len() >= quorum(seats(state, rules)) as usize {
+        state.indices().filter(|at| state.replicas[*at].equal[recoverer]).map(id).collect();
+    let owns_row = state.row.is_some_and(|row| row.epoch == epoch);
+    if owns_row && equal.len() >= quorum(voter_count(state, rules)) as usize {
         next.push((
-            "a push is settled: it stands",
-            with(state, |one| {
-                let equal = with_followers(one, settler, &equal, new);
-                advance(one, new, &equal);
-                one.settled[0] = true;
+            "recovery commits a push",
+            with(state, |draft| {
+                let equal = with_followers(draft, recoverer, &equal, new);
+                advance(draft, new, &equal);
+                draft.recovered[0] = true;
             }),
         ));
     }
 }
 
-fn resync(state: &State, rules: &Rules, at: usize, next: &mut Next) {
-    let copy = &state.copies[at];
-    if copy.barrier == Barrier::Held {
-        next.push(("the barrier expires", with(state, |one| one.copies[at].barrier = Barrier::Expired)));
+fn resync(state: &State, rules: &ModelConfig, at: usize, next: &mut Transitions) {
+    let replica = &state.replicas[at];
+    if replica.barrier == Barrier::Held {
+        next.push(("the barrier expires", with(state, |draft| draft.replicas[at].barrier = Barrier::Expired)));
     }
-    match copy.resync {
-        Resync::Draining if copy.barrier == Barrier::Held && state.row.is_some() => {}
+    match replica.resync {
+        Resync::Draining if replica.barrier == Barrier::Held && state.row.is_some() => {}
         Resync::None | Resync::Draining => {
-            let resyncs = state.resyncs + u8::from(copy.resync == Resync::None);
-            if copy.in_sync || resyncs > rules.resyncs || copy.journal > state.version {
+            let resyncs = state.resyncs + u8::from(replica.resync == Resync::None);
+            if replica.in_sync || resyncs > rules.resyncs || replica.journal > state.version {
                 return;
             }
             let mut sources: Vec<Content> = state
-                .all()
-                .filter(|at| state.copies[*at].in_sync)
-                .map(|at| state.copies[at].content)
+                .indices()
+                .filter(|at| state.replicas[*at].in_sync)
+                .map(|at| state.replicas[at].content)
                 .collect();
             sources.sort_unstable();
             sources.dedup();
@@ -412,48 +412,48 @@ fn resync(state: &State, rules: &Rules, at: usize, next: &mut Next) {
                 let version = state.version;
                 next.push((
                     "a resync reads the version and a source",
-                    with(state, |one| {
-                        one.copies[at].resync = Resync::Read { version, fence, source };
-                        one.resyncs = resyncs;
+                    with(state, |draft| {
+                        draft.replicas[at].resync = Resync::Read { version, fence, source };
+                        draft.resyncs = resyncs;
                     }),
                 ));
             }
         }
         Resync::Read { version, fence, source } => {
-            if copy.prepared.is_some_and(|(_, epoch)| epoch > fence) {
+            if replica.prepared.is_some_and(|(_, epoch)| epoch > fence) {
                 return;
             }
             next.push((
-                "a resync changes the copy, and takes its checksum behind the fence",
-                with(state, |one| {
-                    let copy = &mut one.copies[at];
+                "a resync fences, updates and checksums the replica",
+                with(state, |draft| {
+                    let replica = &mut draft.replicas[at];
                     if rules.fence {
-                        copy.fence = copy.fence.max(fence);
-                        copy.prepared = None;
+                        replica.fence = replica.fence.max(fence);
+                        replica.prepared = None;
                     }
-                    copy.content = source;
-                    copy.resync = Resync::Taken { version, content: source };
+                    replica.content = source;
+                    replica.resync = Resync::Checksummed { version, content: source };
                 }),
             ));
         }
-        Resync::Taken { version, content } => {
-            if rules.catch_up != CatchUp::Disabled && copy.barrier == Barrier::Unused {
+        Resync::Checksummed { version, content } => {
+            if rules.catch_up != CatchUp::Disabled && replica.barrier == Barrier::Unused {
                 next.push((
                     "a resync raises the barrier",
-                    with(state, |one| {
-                        one.copies[at].barrier = Barrier::Held;
-                        one.copies[at].resync = Resync::Draining;
+                    with(state, |draft| {
+                        draft.replicas[at].barrier = Barrier::Held;
+                        draft.replicas[at].resync = Resync::Draining;
                     }),
                 ));
             }
             next.push((
-                "a resync records what it took",
-                with(state, |one| {
-                    if one.row.is_none() && one.version == version {
-                        one.copies[at].in_sync = content == one.definitive;
+                "a resync records its checksum",
+                with(state, |draft| {
+                    if draft.row.is_none() && draft.version == version {
+                        draft.replicas[at].in_sync = content == draft.authoritative;
                     }
-                    one.copies[at].resync = Resync::None;
-                    one.copies[at].barrier = Barrier::Unused;
+                    draft.replicas[at].resync = Resync::None;
+                    draft.replicas[at].barrier = Barrier::Unused;
                 }),
             ));
         }

@@ -1,24 +1,25 @@
-//! A moment of a small fleet: SQL, copies, routers with a push each, settlers.
+//! State of the push model: the database, replicas, routers with one push each, and recovery
+//! processes.
 
-use super::copies::Content;
+use super::content::Content;
 
-/// Most copies.
-pub const MOST: usize = 4;
+/// Maximum number of replicas.
+pub const MAX_REPLICAS: usize = 4;
 
-/// Bounds of a search, and which rules hold.
+/// Search limits, and which protocol rules are enabled.
 #[derive(Clone, Debug)]
-pub struct Rules {
-    pub copies: usize,
-    pub initial_seats: u32,
-    /// How often an open push may be taken over.
+pub struct ModelConfig {
+    pub replicas: usize,
+    pub initial_voters: u32,
+    /// Maximum number of push takeovers.
     pub takeovers: u8,
-    /// How often a copy may be resynced.
+    /// Maximum number of resyncs.
     pub resyncs: u8,
-    /// Settling and resync fence copies before they ask them.
+    /// Recovery and resync fence a replica before reading its state.
     pub fence: bool,
-    /// A quorum is one of seats, and not of the voters that are present.
-    pub seats: bool,
-    /// Pushes are opened, and votes counted, only where the base is what is definitive.
+    /// The quorum is based on the configured voter count, not on the voters present.
+    pub fixed_voter_count: bool,
+    /// A push opens, and a vote counts, only if its base is the authoritative state.
     pub base: bool,
     pub catch_up: CatchUp,
 }
@@ -41,175 +42,177 @@ pub enum Barrier {
     Expired,
 }
 
-impl Rules {
-    pub fn of(copies: usize, initial_seats: u32) -> Self {
+impl ModelConfig {
+    pub fn of(replicas: usize, initial_voters: u32) -> Self {
         Self {
-            copies,
-            initial_seats,
+            replicas,
+            initial_voters,
             takeovers: 1,
             resyncs: 1,
             fence: true,
-            seats: true,
+            fixed_voter_count: true,
             base: true,
             catch_up: CatchUp::Disabled,
         }
     }
 }
 
-/// What a router knows of one voter.
+/// A router's view of one replica during a push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Slot {
-    /// It does not take part, or nothing is expected of it any more.
+pub enum VoterState {
+    /// The replica is not participating, or no further response is expected.
     #[default]
-    Out,
-    /// It was told to prepare.
-    Asked,
-    /// Its vote came: what it had.
+    Inactive,
+    /// Prepare was sent.
+    PrepareSent,
+    /// The replica voted, reporting this prior content.
     Voted(Content),
-    /// It was told to commit.
-    Told,
-    /// It said that it did.
-    Done,
-    /// It follows, and is told after the verdict.
-    Follows,
+    /// Commit was sent.
+    CommitSent,
+    /// The replica confirmed the commit.
+    Committed,
+    /// The replica is a follower and receives the push after the decision.
+    Follower,
 }
 
-/// One copy, with what others hold about it, so that copies can be put in any order.
+/// One replica, including other processes' state about it, so that replicas can be reordered
+/// freely.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub struct Copy {
+pub struct ModelReplica {
     pub content: Content,
-    /// Of SQL.
+    /// As recorded in the database.
     pub in_sync: bool,
-    /// Of the open row.
+    /// Whether the replica is a voter in the open push.
     pub votes: bool,
     pub fence: u8,
     pub journal: u8,
-    /// The push and epoch that it holds prepared.
+    /// The prepared push and its epoch.
     pub prepared: Option<(u8, u8)>,
-    pub slots: [Slot; 2],
-    /// What each settler heard of it: content and journal.
-    pub heard: [Option<(Content, u8)>; 2],
-    /// What each settler still brings, and what it takes for equal.
-    pub bring: [bool; 2],
+    pub slots: [VoterState; 2],
+    /// Content and journal version reported to each recovery process.
+    pub fence_responses: [Option<(Content, u8)>; 2],
+    /// Per recovery process, whether the replica still needs rolling forward. `equal` records that
+    /// it already matches.
+    pub needs_roll_forward: [bool; 2],
     pub equal: [bool; 2],
     pub resync: Resync,
     pub barrier: Barrier,
 }
 
-/// A resync of a copy.
+/// Progress of a replica's resync.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Resync {
     #[default]
     None,
-    /// Version, fence and source were read.
+    /// The version, fence and source have been read.
     Read { version: u8, fence: u8, source: Content },
-    /// It was done, and the checksum taken.
-    Taken { version: u8, content: Content },
+    /// The replica has been updated and checksummed.
+    Checksummed { version: u8, content: Content },
     /// The barrier was raised; the final pass waits for the open push to close.
     Draining,
 }
 
-/// One router with its push.
+/// Progress of one router's push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Push {
+pub enum PushPhase {
     #[default]
     Idle,
-    /// Its commands were decided at this version of these references.
+    /// The commands were validated against this version and content.
     Decided { version: u8, base: Content },
-    /// It is open, and voters are asked.
+    /// The push is open and the router is collecting votes.
     Voting { version: u8, base: Content, epoch: u8 },
-    /// A quorum voted: commits were sent.
+    /// A quorum voted and commits were sent.
     Committing { version: u8, base: Content, epoch: u8 },
-    /// Its client read `ok`.
+    /// The client received `ok`.
     Acknowledged,
-    /// Nothing more is done about it.
+    /// The router stopped without acknowledging the push.
     Ended,
 }
 
-/// The open push in SQL.
+/// The open push's database row.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Row {
+pub struct OpenPushRow {
     pub push: u8,
     pub epoch: u8,
     pub version: u8,
     pub new: Content,
 }
 
-/// Who settles.
+/// Progress of a process that recovers an in-doubt push.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
-pub enum Settler {
+pub enum RecoveryPhase {
     #[default]
     None,
-    /// Took the row over, and fences.
+    /// It has taken over the push and is fencing replicas.
     Fencing { epoch: u8, new: Content },
-    /// It stands: others are brought there.
-    Bringing { epoch: u8, new: Content },
+    /// The push will commit, and lagging replicas are being rolled forward.
+    RollingForward { epoch: u8, new: Content },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct State {
     pub version: u8,
-    pub definitive: Content,
+    pub authoritative: Content,
     pub epoch: u8,
-    pub row: Option<Row>,
-    pub copies: [Copy; MOST],
+    pub row: Option<OpenPushRow>,
+    pub replicas: [ModelReplica; MAX_REPLICAS],
     pub count: u8,
-    pub pushes: [Push; 2],
-    pub settlers: [Settler; 2],
+    pub pushes: [PushPhase; 2],
+    pub recoveries: [RecoveryPhase; 2],
     pub takeovers: u8,
     pub resyncs: u8,
-    /// How rows were settled: standing, not standing.
-    pub settled: [bool; 2],
+    /// Whether recovery has committed a push, and whether it has aborted one.
+    pub recovered: [bool; 2],
 }
 
 impl State {
-    pub fn first(rules: &Rules) -> Self {
-        let mut copies = [Copy::default(); MOST];
-        for copy in &mut copies[..rules.copies] {
-            *copy = Copy { in_sync: true, journal: 1, ..Copy::default() };
+    pub fn initial(rules: &ModelConfig) -> Self {
+        let mut replicas = [ModelReplica::default(); MAX_REPLICAS];
+        for replica in &mut replicas[..rules.replicas] {
+            *replica = ModelReplica { in_sync: true, journal: 1, ..ModelReplica::default() };
         }
         Self {
             version: 1,
-            definitive: Content(0),
+            authoritative: Content(0),
             epoch: 0,
             row: None,
-            copies,
-            count: u8::try_from(rules.copies).unwrap(),
-            pushes: [Push::Idle; 2],
-            settlers: [Settler::None; 2],
+            replicas,
+            count: u8::try_from(rules.replicas).unwrap(),
+            pushes: [PushPhase::Idle; 2],
+            recoveries: [RecoveryPhase::None; 2],
             takeovers: 0,
             resyncs: 0,
-            settled: [false; 2],
+            recovered: [false; 2],
         }
     }
 
-    /// Copies are alike: any order of them is the same state.
+    /// Sorts the replicas. They are interchangeable, so all orderings are the same state.
     pub fn canonical(mut self) -> Self {
-        self.copies[..usize::from(self.count)].sort_unstable();
+        self.replicas[..usize::from(self.count)].sort_unstable();
         self
     }
 
-    pub fn all(&self) -> std::ops::Range<usize> {
+    pub fn indices(&self) -> std::ops::Range<usize> {
         0..usize::from(self.count)
     }
 
-    /// What was seen on the way.
-    pub fn note(&self, seen: &mut [bool; 3]) {
-        seen[0] |= self.pushes.contains(&Push::Acknowledged);
-        seen[1] |= self.settled[0];
-        seen[2] |= self.settled[1];
+    /// Records which outcomes this state covers.
+    pub fn record_coverage(&self, coverage: &mut [bool; 3]) {
+        coverage[0] |= self.pushes.contains(&PushPhase::Acknowledged);
+        coverage[1] |= self.recovered[0];
+        coverage[2] |= self.recovered[1];
     }
 }
 
-/// The state after a change.
+/// Returns a modified copy of the state.
 pub fn with(state: &State, change: impl FnOnce(&mut State)) -> State {
     let mut next = *state;
     change(&mut next);
     next
 }
 
-/// The number of seats by which is counted.
-pub fn seats(state: &State, rules: &Rules) -> u32 {
-    let present = state.all().filter(|at| state.copies[*at].votes).count();
-    if rules.seats { rules.initial_seats } else { u32::try_from(present).unwrap() }
+/// Returns the voter count on which the quorum is based.
+pub fn voter_count(state: &State, rules: &ModelConfig) -> u32 {
+    let present = state.indices().filter(|index| state.replicas[*index].votes).count();
+    if rules.fixed_voter_count { rules.initial_voters } else { u32::try_from(present).unwrap() }
 }

@@ -1,36 +1,36 @@
-//! Rules that a run may leave out, so that one sees whether the laws would notice.
+//! Safety rules that a run can disable to check that the invariants detect the result.
 
-/// What is left out.
+/// A rule to disable. Each variant describes the resulting faulty behaviour.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Left {
-    /// SQL and agents take results of attempts that were taken over.
+pub enum SafetyRule {
+    /// The database and agents accept results from attempts that were taken over.
     Epochs,
-    /// An attempt is taken over although its worker renews its lease.
+    /// An attempt is taken over even though its worker renews the lease.
     Leases,
-    /// Copies that are being removed vouch for others.
-    RemovingIsNone,
-    /// A copy is removed by what SQL remembers, without asking the others' agents.
-    Asking,
-    /// A new copy may stand in any rack.
+    /// Replicas being removed count as healthy.
+    ExcludeRemoving,
+    /// Removal trusts the database without checking the other replicas' agents.
+    VerifyBeforeRemoval,
+    /// Placement ignores racks.
     Racks,
-    /// A copy that was made is called in sync, whatever was pushed meanwhile.
-    Comparing,
-    /// Dispatch does not look at what is under way.
-    Running,
-    /// A fileserver that misses one status no longer counts.
-    Grace,
+    /// A new replica is marked in sync despite concurrent pushes.
+    VersionCheck,
+    /// Dispatch ignores running attempts.
+    ExclusiveAttempts,
+    /// A fileserver stops being countable after one missed heartbeat.
+    GracePeriod,
 }
 
-impl Left {
-    /// All of them.
+impl SafetyRule {
+    /// Every rule.
     pub const ALL: [Self; 8] = [
         Self::Epochs,
         Self::Leases,
-        Self::RemovingIsNone,
-        Self::Asking,
+        Self::ExcludeRemoving,
+        Self::VerifyBeforeRemoval,
         Self::Racks,
-        Self::Comparing,
-        Self::Running,
-        Self::Grace,
+        Self::VersionCheck,
+        Self::ExclusiveAttempts,
+        Self::GracePeriod,
     ];
 }

@@ -1,10 +1,11 @@
-//! Dispatch and work: attempts are admitted, claimed under a lease, done on disks, and recorded, or not any more.
+//! Simulates dispatch and workers: attempts are admitted, claimed under a lease, executed, and
+//! recorded unless they were taken over.
 
-use super::facts::{checksum, replica};
-use super::rules::Left;
-use super::world::{Copy, GRACE, Law, World};
+use super::rows::{checksum, replica};
+use super::rules::SafetyRule;
+use super::world::{DiskReplica, GRACE, InvariantResult, World};
 use std::collections::BTreeMap;
-use trued::finding::admit::{Admission, Facts, admit};
+use trued::finding::admit::{Admission, SchedulerInput, admit};
 use trued::model::Millis;
 use trued::model::attempt::{Attempt, AttemptEvent, AttemptState, Plan, Step};
 use trued::model::finding::Finding;
@@ -15,36 +16,37 @@ use trued::repair::view::RepositoryView;
 
 const LEASE: Millis = 30_000;
 
-/// An attempt in a worker's hands.
+/// An attempt claimed by a worker.
 #[derive(Debug, Clone)]
-pub struct Job {
+pub struct SimJob {
     pub attempt: Attempt,
-    ends: u32,
-    /// The version that the source had when it was copied from.
-    copied: i64,
+    finish_tick: u32,
+    /// The source's version at the time of the copy.
+    source_version: i64,
 }
 
-/// A worker; asleep it neither works nor renews, and does not know that it slept.
+/// A simulated worker. While paused it neither works nor renews leases, and it is unaware of the
+/// pause afterwards.
 #[derive(Default)]
-pub struct Worker {
-    pub asleep: u32,
-    pub jobs: Vec<Job>,
+pub struct SimWorker {
+    pub paused_until: u32,
+    pub jobs: Vec<SimJob>,
 }
 
 impl World {
-    /// One round of the program's own decision.
-    pub fn dispatch(&mut self) -> Law {
-        let mut fleet = self.sql.clone();
-        if self.lacks(Left::Racks) {
-            for (id, one) in &mut fleet.fileservers {
-                one.rack_id = RackId(1_000 + id.0);
+    /// Runs one dispatch round with the production admission logic.
+    pub fn dispatch(&mut self) -> InvariantResult {
+        let mut fleet = self.database.clone();
+        if self.is_disabled(SafetyRule::Racks) {
+            for (id, item) in &mut fleet.fileservers {
+                item.rack_id = RackId(1_000 + id.0);
             }
         }
-        if self.lacks(Left::RemovingIsNone) {
-            fleet.repositories.values_mut().for_each(call_removing_live);
+        if self.is_disabled(SafetyRule::ExcludeRemoving) {
+            fleet.repositories.values_mut().for_each(treat_removing_as_live);
         }
-        let running = if self.lacks(Left::Running) { Vec::new() } else { self.attempts.clone() };
-        let facts = Facts {
+        let running = if self.is_disabled(SafetyRule::ExclusiveAttempts) { Vec::new() } else { self.attempts.clone() };
+        let facts = SchedulerInput {
             findings: &self.findings,
             fleet: &fleet,
             running: &running,
@@ -57,63 +59,64 @@ impl World {
         for decision in admit(&facts) {
             if let Admission::Admit { finding, plan } = decision {
                 let finding = self.findings[finding].clone();
-                self.keeps_to_racks(&plan)?;
-                let busy = |one: &Attempt| one.plan.repository_id == plan.repository_id;
-                // Where that rule is left out, it is for the laws of the world to notice.
-                if !self.lacks(Left::Running) && self.attempts.iter().any(busy) {
-                    return Err(format!("tick {}: {plan:?} is admitted for a busy repository", self.tick));
+                self.check_rack_diversity(&plan)?;
+                let busy = |item: &Attempt| item.plan.repository_id == plan.repository_id;
+                // When this rule is disabled, the global invariants must detect the problem.
+                if !self.is_disabled(SafetyRule::ExclusiveAttempts) && self.attempts.iter().any(busy) {
+                    return Err(format!("tick {}: {plan:?} was admitted for a busy repository", self.tick));
                 }
-                self.ids += 1;
-                self.attempts.push(attempt(self.ids, &finding, plan, self.now));
+                self.last_id += 1;
+                self.attempts.push(attempt(self.last_id, &finding, plan, self.now));
             }
         }
         Ok(())
     }
 
-    /// A new copy stands in a rack of its own while there is one.
-    fn keeps_to_racks(&self, plan: &Plan) -> Law {
-        let (Some(id), Some(place), Step::Replicate) = (plan.repository_id, plan.destination_id, plan.step)
+    /// Checks that a new replica goes to an unused rack when one is available.
+    fn check_rack_diversity(&self, plan: &Plan) -> InvariantResult {
+        let (Some(id), Some(destination), Step::Replicate) = (plan.repository_id, plan.destination_id, plan.step)
         else {
             return Ok(());
         };
-        let held = self.racks(id);
-        let view = &self.sql.repositories[&id];
-        let free = |one: &&trued::model::fleet::Fileserver| {
-            one.health == Health::Online && !held.contains(&one.rack_id) && view.on(one.id).is_none()
+        let used_racks = self.racks(id);
+        let view = &self.database.repositories[&id];
+        let free = |item: &&trued::model::fleet::Fileserver| {
+            item.health == Health::Online && !used_racks.contains(&item.rack_id) && view.replica_on(item.id).is_none()
         };
-        if held.contains(&self.sql.fileservers[&place].rack_id)
-            && self.sql.fileservers.values().any(|one| free(&one))
+        if used_racks.contains(&self.database.fileservers[&destination].rack_id)
+            && self.database.fileservers.values().any(|item| free(&item))
         {
-            return Err(format!("tick {}: {plan:?} crowds a rack", self.tick));
+            return Err(format!("tick {}: {plan:?} shares a rack unnecessarily", self.tick));
         }
         Ok(())
     }
 
-    /// Nobody is replaced who has not been away for longer than the grace.
-    fn keeps_to_grace(&self, plan: &Plan) -> Law {
+    /// Checks that a replica is replaced only after its fileserver has been down for the grace
+    /// period.
+    fn check_grace_period(&self, plan: &Plan) -> InvariantResult {
         let (Some(id), Step::Replicate) = (plan.repository_id, plan.step) else { return Ok(()) };
-        let view = &self.sql.repositories[&id];
-        let live = view.replicas.iter().filter(|one| one.state == ReplicaState::Live);
-        let near = live.filter(|one| {
-            let offline = self.sql.fileservers[&one.fileserver_id].offline_ms;
-            self.away(one.fileserver_id).max(offline) < GRACE
+        let view = &self.database.repositories[&id];
+        let live = view.replicas.iter().filter(|item| item.state == ReplicaState::Live);
+        let within_grace = live.filter(|item| {
+            let offline = self.database.fileservers[&item.fileserver_id].offline_ms;
+            self.downtime(item.fileserver_id).max(offline) < GRACE
         });
-        if near.count() >= view.repository.wanted as usize {
-            return Err(format!("tick {}: repository {id} is copied before the grace is over", self.tick));
+        if within_grace.count() >= view.repository.replication_factor as usize {
+            return Err(format!("tick {}: repository {id} was re-replicated within the grace period", self.tick));
         }
         Ok(())
     }
 
-    /// Claims, renewals, takeovers, and what is done.
-    pub fn work(&mut self, peace: bool) -> Law {
+    /// Runs one tick of claims, lease renewals, completions and takeovers.
+    pub fn work(&mut self, faults_stopped: bool) -> InvariantResult {
         for n in 0..self.workers.len() {
-            if self.workers[n].asleep > self.tick && !peace {
+            if self.workers[n].paused_until > self.tick && !faults_stopped {
                 continue;
             }
             for job in std::mem::take(&mut self.workers[n].jobs) {
-                if job.ends <= self.tick {
+                if job.finish_tick <= self.tick {
                     self.finish(&job)?;
-                } else if self.renews(&job) {
+                } else if self.renew_lease(&job) {
                     self.workers[n].jobs.push(job);
                 }
             }
@@ -122,170 +125,171 @@ impl World {
         self.take_over()
     }
 
-    /// Whether an attempt is still this worker's.
-    pub fn holds(&self, job: &Job) -> bool {
-        self.attempts.iter().any(|one| {
-            one.id == job.attempt.id
-                && one.epoch == job.attempt.epoch
-                && one.lease_until.is_some_and(|until| until > self.now)
+    /// Whether the job still has a valid lease on its attempt.
+    pub fn holds_lease(&self, job: &SimJob) -> bool {
+        self.attempts.iter().any(|item| {
+            item.id == job.attempt.id
+                && item.epoch == job.attempt.epoch
+                && item.lease_until.is_some_and(|until| until > self.now)
         })
     }
 
-    fn renews(&mut self, job: &Job) -> bool {
-        let holds = self.holds(job);
-        if let Some(one) = self.attempts.iter_mut().find(|one| holds && one.id == job.attempt.id) {
-            one.lease_until = Some(self.now + LEASE);
+    fn renew_lease(&mut self, job: &SimJob) -> bool {
+        let holds_lease = self.holds_lease(job);
+        if let Some(item) = self.attempts.iter_mut().find(|item| holds_lease && item.id == job.attempt.id) {
+            item.lease_until = Some(self.now + LEASE);
         }
-        holds
+        holds_lease
     }
 
-    fn claim(&mut self, worker: usize) -> Law {
-        let ends = self.tick + 1 + u32::try_from(self.below(8)).unwrap();
-        let Some(at) = self.attempts.iter().position(|one| one.state == AttemptState::Queued) else {
+    fn claim(&mut self, worker: usize) -> InvariantResult {
+        let finish_tick = self.tick + 1 + u32::try_from(self.random_below(8)).unwrap();
+        let Some(index) = self.attempts.iter().position(|item| item.state == AttemptState::Queued) else {
             return Ok(());
         };
-        // Asked again, its goal may no longer return it.
-        if !self.returned().contains(&(self.attempts[at].plan.step, self.attempts[at].subject.clone())) {
-            self.attempts.remove(at);
+        // Recheck the goal, which may no longer return the subject.
+        if !self.violations().contains(&(self.attempts[index].plan.step, self.attempts[index].subject.clone())) {
+            self.attempts.remove(index);
             return Ok(());
         }
-        self.keeps_to_grace(&self.attempts[at].plan)?;
-        let id = self.attempts[at].plan.repository_id.unwrap();
-        let view = self.sql.repositories.get_mut(&id).unwrap();
+        self.check_grace_period(&self.attempts[index].plan)?;
+        let id = self.attempts[index].plan.repository_id.unwrap();
+        let view = self.database.repositories.get_mut(&id).unwrap();
         view.repository.repair_epoch += 1;
-        let one = &mut self.attempts[at];
-        one.state = one.state.after(AttemptEvent::Claim).unwrap();
-        (one.epoch, one.lease_until) = (view.repository.repair_epoch, Some(self.now + LEASE));
-        let attempt = one.clone();
-        let copied = self.read_from(&attempt.plan);
-        if attempt.plan.step == Step::Remove && !self.begins_removal(&attempt)? {
-            self.attempts.remove(at);
+        let item = &mut self.attempts[index];
+        item.state = item.state.transition(AttemptEvent::Claim).unwrap();
+        (item.epoch, item.lease_until) = (view.repository.repair_epoch, Some(self.now + LEASE));
+        let attempt = item.clone();
+        let source_version = self.readable_source_version(&attempt.plan);
+        if attempt.plan.step == Step::Remove && !self.begin_removal(&attempt)? {
+            self.attempts.remove(index);
             return Ok(());
         }
-        self.workers[worker].jobs.push(Job { attempt, ends, copied });
+        self.workers[worker].jobs.push(SimJob { attempt, finish_tick, source_version });
         Ok(())
     }
 
-    /// The version that a plan's source has, if it may still be one and can be read; else 0.
-    fn read_from(&self, plan: &Plan) -> i64 {
+    /// Returns the source replica's version, or 0 if it is unreadable or no longer authoritative.
+    fn readable_source_version(&self, plan: &Plan) -> i64 {
         let (Some(id), Some(source)) = (plan.repository_id, plan.source_id) else { return 0 };
-        let view = &self.sql.repositories[&id];
+        let view = &self.database.repositories[&id];
         let agent = &self.agents[&source];
-        let is_good = view.on(source).is_some_and(|one| view.is_definitive(one)) && agent.up;
-        agent.copies.get(&id).filter(|copy| is_good && copy.whole).map_or(0, |copy| copy.version)
+        let is_healthy = view.replica_on(source).is_some_and(|item| view.is_authoritative(item)) && agent.up;
+        agent.disk.get(&id).filter(|on_disk| is_healthy && on_disk.intact).map_or(0, |on_disk| on_disk.version)
     }
 
-    /// Attempts whose lease is over are lost; anybody may begin anew.
-    fn take_over(&mut self) -> Law {
-        let (now, early) = (self.now, self.lacks(Left::Leases));
-        let over = |one: &Attempt| one.lease_until.is_some_and(|until| until <= now || early);
-        for lost in self.attempts.extract_if(.., |one| over(one)).collect::<Vec<_>>() {
-            assert_eq!(lost.state.after(AttemptEvent::Lose), Some(AttemptState::Lost));
+    /// Marks attempts with expired leases as lost so that they can be retried.
+    fn take_over(&mut self) -> InvariantResult {
+        let (now, early) = (self.now, self.is_disabled(SafetyRule::Leases));
+        let is_expired = |item: &Attempt| item.lease_until.is_some_and(|until| until <= now || early);
+        for lost in self.attempts.extract_if(.., |item| is_expired(item)).collect::<Vec<_>>() {
+            assert_eq!(lost.state.transition(AttemptEvent::ExpireLease), Some(AttemptState::Lost));
             self.ended.insert(lost.id);
-            let awake = self.workers.iter().filter(|worker| worker.asleep <= self.tick);
-            let works = awake.flat_map(|worker| &worker.jobs).any(|job| job.attempt.id == lost.id);
-            if works {
+            let awake = self.workers.iter().filter(|worker| worker.paused_until <= self.tick);
+            let is_active = awake.flat_map(|worker| &worker.jobs).any(|job| job.attempt.id == lost.id);
+            if is_active {
                 return Err(format!(
-                    "tick {}: {:?} is taken from a worker that renews",
+                    "tick {}: {:?} was taken from a worker that renews its lease",
                     self.tick, lost.plan
                 ));
             }
         }
-        // What was being removed when its worker died is finished.
-        for (id, view) in &mut self.sql.repositories {
-            if self.attempts.iter().all(|one| one.plan.repository_id != Some(*id))
+        // Finish removals that were interrupted by a worker crash.
+        for (id, view) in &mut self.database.repositories {
+            if self.attempts.iter().all(|item| item.plan.repository_id != Some(*id))
                 && self.tick.is_multiple_of(7)
             {
-                for gone in view.replicas.extract_if(.., |one| one.state == ReplicaState::Removing) {
-                    self.agents.get_mut(&gone.fileserver_id).unwrap().copies.remove(id);
+                for removed in view.replicas.extract_if(.., |item| item.state == ReplicaState::Removing) {
+                    self.agents.get_mut(&removed.fileserver_id).unwrap().disk.remove(id);
                 }
             }
         }
         Ok(())
     }
 
-    /// Asks the others, and writes the intent; false: the copy is needed.
-    fn begins_removal(&mut self, attempt: &Attempt) -> Result<bool, String> {
-        let (id, here) = (attempt.plan.repository_id.unwrap(), attempt.plan.destination_id.unwrap());
-        let mut asked = self.sql.repositories[&id].clone();
-        for one in &mut asked.replicas {
-            let agent = &self.agents[&one.fileserver_id];
-            let says = agent.copies.get(&id).filter(|copy| agent.up && copy.whole);
-            if !self.lacks(Left::Asking) {
-                one.checksum = says.map(|copy| checksum(copy.version));
+    /// Verifies the other replicas and marks this one as removing. Returns false if it is still
+    /// needed.
+    fn begin_removal(&mut self, attempt: &Attempt) -> Result<bool, String> {
+        let (id, target) = (attempt.plan.repository_id.unwrap(), attempt.plan.destination_id.unwrap());
+        let mut verified = self.database.repositories[&id].clone();
+        for item in &mut verified.replicas {
+            let agent = &self.agents[&item.fileserver_id];
+            let reported = agent.disk.get(&id).filter(|on_disk| agent.up && on_disk.intact);
+            if !self.is_disabled(SafetyRule::VerifyBeforeRemoval) {
+                item.checksum = reported.map(|on_disk| checksum(on_disk.version));
             }
         }
-        if self.lacks(Left::RemovingIsNone) {
-            call_removing_live(&mut asked);
+        if self.is_disabled(SafetyRule::ExcludeRemoving) {
+            treat_removing_as_live(&mut verified);
         }
-        if safety::may_remove(&self.sql, &asked, here).is_err() {
+        if safety::check_removal(&self.database, &verified, target).is_err() {
             return Ok(false);
         }
-        let before = self.good(id).len();
-        let view = self.sql.repositories.get_mut(&id).unwrap();
-        let wanted = view.repository.wanted as usize;
-        if let Some(one) = view.replicas.iter_mut().find(|one| one.fileserver_id == here) {
-            one.state = ReplicaState::Removing;
+        let before = self.healthy_replicas(id).len();
+        let view = self.database.repositories.get_mut(&id).unwrap();
+        let replication_factor = view.repository.replication_factor as usize;
+        if let Some(item) = view.replicas.iter_mut().find(|item| item.fileserver_id == target) {
+            item.state = ReplicaState::Removing;
         }
-        let after = self.good(id).len();
-        if after < before.min(wanted) {
-            return Err(format!("tick {}: a removal leaves {after} good copies of {before}", self.tick));
+        let after = self.healthy_replicas(id).len();
+        if after < before.min(replication_factor) {
+            return Err(format!("tick {}: a removal leaves {after} of {before} healthy replicas", self.tick));
         }
         Ok(true)
     }
 
-    /// The end of a step: its agent and SQL each look whether it may still.
-    fn finish(&mut self, job: &Job) -> Law {
+    /// Completes a step. The agent and the database each check that the attempt is still current.
+    fn finish(&mut self, job: &SimJob) -> InvariantResult {
         let plan = &job.attempt.plan;
-        let (id, here) = (plan.repository_id.unwrap(), plan.destination_id.unwrap());
-        let (epochs, epoch) = (!self.lacks(Left::Epochs), job.attempt.epoch);
-        let agent = self.agents.get_mut(&here).unwrap();
-        let seen = agent.epochs.entry(id).or_default();
-        if !agent.up || (epochs && *seen > epoch) {
-            self.ends(job);
+        let (id, target) = (plan.repository_id.unwrap(), plan.destination_id.unwrap());
+        let (epochs, epoch) = (!self.is_disabled(SafetyRule::Epochs), job.attempt.epoch);
+        let agent = self.agents.get_mut(&target).unwrap();
+        let highest_epoch = agent.epochs.entry(id).or_default();
+        if !agent.up || (epochs && *highest_epoch > epoch) {
+            self.remove_attempt(job);
             return Ok(());
         }
-        *seen = epoch.max(*seen);
-        let journalled = agent.copies.get(&id).map_or(0, |copy| copy.version);
-        let behind = journalled > job.copied;
+        *highest_epoch = epoch.max(*highest_epoch);
+        let journalled = agent.disk.get(&id).map_or(0, |on_disk| on_disk.version);
+        let behind = journalled > job.source_version;
         match plan.step {
-            Step::Remove => drop(agent.copies.remove(&id)),
-            _ if job.copied == 0 || behind => {
-                self.ends(job);
+            Step::Remove => drop(agent.disk.remove(&id)),
+            _ if job.source_version == 0 || behind => {
+                self.remove_attempt(job);
                 return Ok(());
             }
-            _ => drop(agent.copies.insert(id, Copy { version: job.copied, whole: true })),
+            _ => drop(agent.disk.insert(id, DiskReplica { version: job.source_version, intact: true })),
         }
-        *self.done.entry(plan.step.to_string()).or_default() += 1;
-        if self.holds(job) || !epochs {
-            self.record(id, here, job);
+        *self.completed_steps.entry(plan.step.to_string()).or_default() += 1;
+        if self.holds_lease(job) || !epochs {
+            self.record(id, target, job);
             if !self.ended.insert(job.attempt.id) {
-                return Err(format!("tick {}: {plan:?} was lost, and its outcome is taken too", self.tick));
+                return Err(format!("tick {}: {plan:?} was lost, but its outcome was recorded", self.tick));
             }
         }
-        self.ends(job);
+        self.remove_attempt(job);
         Ok(())
     }
 
-    fn record(&mut self, id: RepositoryId, here: FileserverId, job: &Job) {
-        let comparing = !self.lacks(Left::Comparing);
-        let view = self.sql.repositories.get_mut(&id).unwrap();
-        view.replicas.retain(|one| one.fileserver_id != here);
+    fn record(&mut self, id: RepositoryId, target: FileserverId, job: &SimJob) {
+        let checks_version = !self.is_disabled(SafetyRule::VersionCheck);
+        let view = self.database.repositories.get_mut(&id).unwrap();
+        view.replicas.retain(|item| item.fileserver_id != target);
         if job.attempt.plan.step != Step::Remove {
-            let in_sync = !comparing || job.copied == view.repository.version;
-            view.replicas.push(replica(id, here, job.copied, in_sync));
+            let in_sync = !checks_version || job.source_version == view.repository.version;
+            view.replicas.push(replica(id, target, job.source_version, in_sync));
         }
     }
 
-    fn ends(&mut self, job: &Job) {
-        self.attempts.retain(|one| one.id != job.attempt.id || one.epoch != job.attempt.epoch);
+    fn remove_attempt(&mut self, job: &SimJob) {
+        self.attempts.retain(|item| item.id != job.attempt.id || item.epoch != job.attempt.epoch);
     }
 }
 
-/// As somebody sees them who takes copies for good ones that are being removed.
-fn call_removing_live(view: &mut RepositoryView) {
-    for one in view.replicas.iter_mut().filter(|one| one.state == ReplicaState::Removing) {
-        one.state = ReplicaState::Live;
+/// Treats replicas that are being removed as live.
+fn treat_removing_as_live(view: &mut RepositoryView) {
+    for item in view.replicas.iter_mut().filter(|item| item.state == ReplicaState::Removing) {
+        item.state = ReplicaState::Live;
     }
 }
 
@@ -298,7 +302,7 @@ fn attempt(id: i64, finding: &Finding, plan: Plan, now: Millis) -> Attempt {
         repair: finding.repair.clone().unwrap(),
         number: 1,
         state: AttemptState::Queued,
-        lane: finding.lane,
+        priority_class: finding.priority_class,
         priority: finding.priority,
         plan,
         epoch: 0,

@@ -1,129 +1,129 @@
-//! The fleet as it is, the fleet as SQL remembers it, and what happens to both.
+//! The simulated fleet's actual state, the database's view of it, and the events that change them.
 
-use super::facts::{checksum, fileserver, finding, replica, repository};
-use super::rules::Left;
-use super::work::{Job, Worker};
+use super::rows::{checksum, fileserver, finding, replica, repository};
+use super::rules::SafetyRule;
+use super::work::{SimJob, SimWorker};
 use std::collections::{BTreeMap, BTreeSet};
-use trued::controller::detector::{Detector, Seen};
+use trued::controller::detector::{FailureDetector, HeartbeatOutcome};
 use trued::controller::verdict;
 use trued::model::Millis;
 use trued::model::attempt::{Attempt, Step};
 use trued::model::finding::{Finding, Subject};
 use trued::model::fleet::{Health, ReplicaState, quorum};
 use trued::model::id::{AttemptId, FileserverId, RackId, RepositoryId};
-use trued::repair::Repairs;
+use trued::repair::RepairSet;
 use trued::repair::view::{FleetView, RepositoryView};
 
 pub const TICK: Millis = 5_000;
 pub const GRACE: Millis = 60_000;
-/// Ticks in which things fail, and within which all must be well after that.
-const FAULTY: u32 = 60;
-const PATIENCE: u32 = 300;
+/// Number of ticks with fault injection. The next constant limits the ticks allowed for recovery.
+const FAULT_TICKS: u32 = 60;
+const RECOVERY_TICKS: u32 = 300;
 
-/// What broke a law, in words.
-pub type Law = Result<(), String>;
+/// `Err` describes a violated invariant.
+pub type InvariantResult = Result<(), String>;
 
-/// A copy on a disk: the pushes that it has, and whether it can be read.
+/// A replica on disk: its version and whether it is readable.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Copy {
+pub struct DiskReplica {
     pub version: i64,
-    pub whole: bool,
+    pub intact: bool,
 }
 
-/// A fileserver's machine.
-pub struct Agent {
+/// A simulated fileserver.
+pub struct SimAgent {
     pub up: bool,
-    pub copies: BTreeMap<RepositoryId, Copy>,
-    /// The highest repair epoch that it saw.
+    pub disk: BTreeMap<RepositoryId, DiskReplica>,
+    /// Highest repair epoch received for each repository.
     pub epochs: BTreeMap<RepositoryId, i64>,
-    detector: Detector,
-    /// How long it was really away since it last was well for long.
-    away: Millis,
+    detector: FailureDetector,
+    /// Actual duration of the current outage.
+    downtime: Millis,
 }
 
 pub struct World {
-    pub left_out: Option<Left>,
-    chance: u64,
+    pub disabled_rule: Option<SafetyRule>,
+    rng_state: u64,
     pub tick: u32,
     pub now: Millis,
-    pub agents: BTreeMap<FileserverId, Agent>,
-    /// What SQL remembers.
-    pub sql: FleetView,
-    pub repairs: Repairs,
+    pub agents: BTreeMap<FileserverId, SimAgent>,
+    /// The database's view of the fleet.
+    pub database: FleetView,
+    pub repairs: RepairSet,
     pub findings: Vec<Finding>,
     pub attempts: Vec<Attempt>,
-    pub workers: Vec<Worker>,
-    pub ids: i64,
-    /// Attempts whose ending is written.
+    pub workers: Vec<SimWorker>,
+    pub last_id: i64,
+    /// Attempts whose outcome has been recorded.
     pub ended: BTreeSet<AttemptId>,
-    /// Steps that were done, by name.
-    pub done: BTreeMap<String, u32>,
+    /// Number of completed steps by name.
+    pub completed_steps: BTreeMap<String, u32>,
 }
 
 impl World {
-    pub fn new(seed: u64, left_out: Option<Left>) -> Self {
+    pub fn new(seed: u64, disabled_rule: Option<SafetyRule>) -> Self {
         let mut world = Self {
-            left_out,
-            chance: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
+            disabled_rule,
+            rng_state: seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1,
             tick: 0,
             now: 0,
             agents: BTreeMap::new(),
-            sql: FleetView { fill_limit: 90, ..FleetView::default() },
+            database: FleetView { fill_limit: 90, ..FleetView::default() },
             repairs: trued::repair::library::shipped().unwrap(),
             findings: Vec::new(),
             attempts: Vec::new(),
-            workers: (0..2).map(|_| Worker::default()).collect(),
-            ids: 0,
+            workers: (0..2).map(|_| SimWorker::default()).collect(),
+            last_id: 0,
             ended: BTreeSet::new(),
-            done: BTreeMap::new(),
+            completed_steps: BTreeMap::new(),
         };
-        let (racks, servers) = (3 + world.below(2), 5 + world.below(3));
+        let (racks, servers) = (3 + world.random_below(2), 5 + world.random_below(3));
         for id in 1..=servers {
             let row = fileserver(id, 1 + id % racks);
-            let detector = Detector::resume(&row, 0);
-            let (copies, epochs) = (BTreeMap::new(), BTreeMap::new());
-            world.agents.insert(row.id, Agent { up: true, copies, epochs, detector, away: 0 });
-            world.sql.fileservers.insert(row.id, row);
+            let detector = FailureDetector::resume(&row, 0);
+            let (disk, epochs) = (BTreeMap::new(), BTreeMap::new());
+            world.agents.insert(row.id, SimAgent { up: true, disk, epochs, detector, downtime: 0 });
+            world.database.fileservers.insert(row.id, row);
         }
-        for id in 1..=2 + world.below(4) {
+        for id in 1..=2 + world.random_below(4) {
             let row = repository(id, 3);
-            // One in each of three racks, and now and then one more than is wanted.
+            // One replica in each of three racks, and sometimes an extra one.
             let on: Vec<FileserverId> = (1..=3 + i64::from(world.one_in(3))).map(FileserverId).collect();
-            for place in &on {
-                world.agents.get_mut(place).unwrap().copies.insert(row.id, Copy { version: 1, whole: true });
+            for server in &on {
+                world.agents.get_mut(server).unwrap().disk.insert(row.id, DiskReplica { version: 1, intact: true });
             }
-            let replicas = on.iter().map(|place| replica(row.id, *place, 1, true)).collect();
-            world.sql.repositories.insert(row.id, RepositoryView { repository: row, replicas });
+            let replicas = on.iter().map(|server| replica(row.id, *server, 1, true)).collect();
+            world.database.repositories.insert(row.id, RepositoryView { repository: row, replicas });
         }
         world
     }
 
-    pub fn below(&mut self, bound: i64) -> i64 {
-        self.chance ^= self.chance << 13;
-        self.chance ^= self.chance >> 7;
-        self.chance ^= self.chance << 17;
-        i64::try_from((self.chance >> 11) % bound.unsigned_abs()).unwrap()
+    pub fn random_below(&mut self, bound: i64) -> i64 {
+        self.rng_state ^= self.rng_state << 13;
+        self.rng_state ^= self.rng_state >> 7;
+        self.rng_state ^= self.rng_state << 17;
+        i64::try_from((self.rng_state >> 11) % bound.unsigned_abs()).unwrap()
     }
 
-    pub fn one_in(&mut self, many: i64) -> bool {
-        self.below(many) == 0
+    pub fn one_in(&mut self, odds: i64) -> bool {
+        self.random_below(odds) == 0
     }
 
-    pub fn lacks(&self, rule: Left) -> bool {
-        self.left_out == Some(rule)
+    pub fn is_disabled(&self, rule: SafetyRule) -> bool {
+        self.disabled_rule == Some(rule)
     }
 
-    /// Faults for a while, then peace until everything is as it ought to be.
-    pub fn run(&mut self) -> Law {
-        while self.tick < FAULTY + PATIENCE {
+    /// Injects faults for a while, then runs without faults until the fleet is healthy.
+    pub fn run(&mut self) -> InvariantResult {
+        while self.tick < FAULT_TICKS + RECOVERY_TICKS {
             (self.tick, self.now) = (self.tick + 1, self.now + TICK);
-            let peace = self.tick > FAULTY;
-            if peace {
+            let faults_stopped = self.tick > FAULT_TICKS;
+            if faults_stopped {
                 self.agents.values_mut().for_each(|agent| agent.up = true);
             } else {
-                self.faults();
+                self.inject_faults();
             }
-            for _ in 0..if peace { 0 } else { self.below(3) } {
+            for _ in 0..if faults_stopped { 0 } else { self.random_below(3) } {
                 self.push();
             }
             self.observe();
@@ -131,161 +131,162 @@ impl World {
                 self.evaluate();
             }
             self.dispatch()?;
-            self.work(peace)?;
-            self.laws()?;
-            if peace && self.findings.is_empty() && self.attempts.is_empty() && self.is_well() {
+            self.work(faults_stopped)?;
+            self.check_invariants()?;
+            if faults_stopped && self.findings.is_empty() && self.attempts.is_empty() && self.is_healthy() {
                 return Ok(());
             }
         }
-        Err(format!("never came to rest: {:?}, {:?}", self.findings, self.attempts))
+        Err(format!("did not converge: {:?}, {:?}", self.findings, self.attempts))
     }
 
-    fn faults(&mut self) {
-        for id in self.sql.fileservers.keys().copied().collect::<Vec<_>>() {
-            let (falls, rises) = (self.one_in(30), self.one_in(8));
+    fn inject_faults(&mut self) {
+        for id in self.database.fileservers.keys().copied().collect::<Vec<_>>() {
+            let (crashes, recovers) = (self.one_in(30), self.one_in(8));
             let agent = self.agents.get_mut(&id).unwrap();
-            agent.up = if agent.up { !falls } else { rises };
+            agent.up = if agent.up { !crashes } else { recovers };
         }
-        for id in self.sql.repositories.keys().copied().collect::<Vec<_>>() {
-            let places: Vec<FileserverId> = self.good(id);
-            // Nobody could mend the last two: a push may have reached only them.
-            if places.len() > 2 && self.one_in(15) {
-                let place =
-                    places[usize::try_from(self.below(i64::try_from(places.len()).unwrap())).unwrap()];
-                self.agents.get_mut(&place).unwrap().copies.get_mut(&id).unwrap().whole = false;
+        for id in self.database.repositories.keys().copied().collect::<Vec<_>>() {
+            let servers: Vec<FileserverId> = self.healthy_replicas(id);
+            // Never corrupt either of the last two healthy replicas: a push may have reached only
+            // those.
+            if servers.len() > 2 && self.one_in(15) {
+                let server =
+                    servers[usize::try_from(self.random_below(i64::try_from(servers.len()).unwrap())).unwrap()];
+                self.agents.get_mut(&server).unwrap().disk.get_mut(&id).unwrap().intact = false;
             }
-            // People change their minds about how many copies there are to be.
+            // Operators sometimes change the replication factor.
             if self.one_in(5) {
-                let wanted = u32::try_from(3 + self.below(3)).unwrap();
-                self.sql.repositories.get_mut(&id).unwrap().repository.wanted = wanted;
+                let replication_factor = u32::try_from(3 + self.random_below(3)).unwrap();
+                self.database.repositories.get_mut(&id).unwrap().repository.replication_factor = replication_factor;
             }
         }
         for n in 0..self.workers.len() {
             if self.one_in(40) {
                 self.workers[n].jobs.clear();
             }
-            if self.one_in(8) && self.workers[n].asleep < self.tick {
-                self.workers[n].asleep = self.tick + 2 + u32::try_from(self.below(30)).unwrap();
+            if self.one_in(8) && self.workers[n].paused_until < self.tick {
+                self.workers[n].paused_until = self.tick + 2 + u32::try_from(self.random_below(30)).unwrap();
             }
         }
     }
 
-    /// Where a repository's newest state lies whole on a disk, on a replica that stays.
-    pub fn good(&self, id: RepositoryId) -> Vec<FileserverId> {
-        let view = &self.sql.repositories[&id];
-        let newest = Copy { version: view.repository.version, whole: true };
-        let stays = view.replicas.iter().filter(|one| one.state == ReplicaState::Live);
-        let holds = |place: &FileserverId| self.agents[place].copies.get(&id) == Some(&newest);
-        stays.map(|one| one.fileserver_id).filter(holds).collect()
+    /// Returns the fileservers with a live, intact replica at the latest version.
+    pub fn healthy_replicas(&self, id: RepositoryId) -> Vec<FileserverId> {
+        let view = &self.database.repositories[&id];
+        let newest = DiskReplica { version: view.repository.version, intact: true };
+        let live = view.replicas.iter().filter(|item| item.state == ReplicaState::Live);
+        let is_current = |server: &FileserverId| self.agents[server].disk.get(&id) == Some(&newest);
+        live.map(|item| item.fileserver_id).filter(is_current).collect()
     }
 
-    /// Somebody pushes: a quorum of the copies that SQL calls good must take it.
+    /// Simulates a push, which needs a quorum of in-sync replicas.
     fn push(&mut self) {
-        let count = i64::try_from(self.sql.repositories.len()).unwrap();
-        let id = RepositoryId(1 + self.below(count));
-        let view = self.sql.repositories.get_mut(&id).unwrap();
+        let count = i64::try_from(self.database.repositories.len()).unwrap();
+        let id = RepositoryId(1 + self.random_below(count));
+        let view = self.database.repositories.get_mut(&id).unwrap();
         let next = view.repository.version + 1;
-        let takes = |place: &FileserverId, agents: &BTreeMap<FileserverId, Agent>| {
-            let here = &agents[place];
-            here.up && here.copies.get(&id) == Some(&Copy { version: next - 1, whole: true })
+        let accepts = |server: &FileserverId, agents: &BTreeMap<FileserverId, SimAgent>| {
+            let agent = &agents[server];
+            agent.up && agent.disk.get(&id) == Some(&DiskReplica { version: next - 1, intact: true })
         };
-        let voters = view.replicas.iter().filter(|one| one.in_sync && one.state == ReplicaState::Live);
+        let voters = view.replicas.iter().filter(|item| item.in_sync && item.state == ReplicaState::Live);
         let voters: Vec<_> =
-            voters.map(|one| one.fileserver_id).filter(|place| takes(place, &self.agents)).collect();
-        if voters.len() < quorum(view.repository.seats) as usize {
+            voters.map(|item| item.fileserver_id).filter(|server| accepts(server, &self.agents)).collect();
+        if voters.len() < quorum(view.repository.voter_count) as usize {
             return;
         }
         (view.repository.version, view.repository.checksum) = (next, Some(checksum(next)));
-        for one in &mut view.replicas {
-            one.in_sync = voters.contains(&one.fileserver_id);
-            if one.in_sync {
-                (one.version, one.checksum) = (Some(next), Some(checksum(next)));
-                self.agents.get_mut(&one.fileserver_id).unwrap().copies.get_mut(&id).unwrap().version = next;
+        for item in &mut view.replicas {
+            item.in_sync = voters.contains(&item.fileserver_id);
+            if item.in_sync {
+                (item.version, item.checksum) = (Some(next), Some(checksum(next)));
+                self.agents.get_mut(&item.fileserver_id).unwrap().disk.get_mut(&id).unwrap().version = next;
             }
         }
     }
 
-    /// Statuses, and what disks say of themselves.
+    /// Simulates heartbeats and inventory reports.
     fn observe(&mut self) {
         for (id, agent) in &mut self.agents {
-            let row = self.sql.fileservers.get_mut(id).unwrap();
-            agent.away = if agent.up { 0 } else { agent.away + TICK };
-            let seen = if agent.up { Seen::Answered } else { Seen::Missed };
-            agent.detector.observe(seen, self.now, std::time::Duration::from_mins(1));
-            let grace = if self.left_out == Some(Left::Grace) { 0 } else { GRACE };
-            row.counts = verdict::counts(row, &agent.detector, false, agent.up, grace);
+            let row = self.database.fileservers.get_mut(id).unwrap();
+            agent.downtime = if agent.up { 0 } else { agent.downtime + TICK };
+            let heartbeat = if agent.up { HeartbeatOutcome::Healthy } else { HeartbeatOutcome::Missed };
+            agent.detector.observe(heartbeat, self.now, std::time::Duration::from_mins(1));
+            let grace = if self.disabled_rule == Some(SafetyRule::GracePeriod) { 0 } else { GRACE };
+            row.counts_for_replication = verdict::counts(row, &agent.detector, false, agent.up, grace);
             (row.health, row.offline_ms) = (agent.detector.health, agent.detector.offline_ms);
         }
         if !self.tick.is_multiple_of(4) {
             return;
         }
-        for (id, view) in &mut self.sql.repositories {
-            for one in &mut view.replicas {
-                let agent = &self.agents[&one.fileserver_id];
-                if agent.up && agent.copies.get(id).is_none_or(|copy| !copy.whole) {
-                    (one.in_sync, one.checksum) = (false, None);
+        for (id, view) in &mut self.database.repositories {
+            for item in &mut view.replicas {
+                let agent = &self.agents[&item.fileserver_id];
+                if agent.up && agent.disk.get(id).is_none_or(|on_disk| !on_disk.intact) {
+                    (item.in_sync, item.checksum) = (false, None);
                 }
             }
         }
     }
 
-    /// Every goal at once.
+    /// Evaluates every goal.
     fn evaluate(&mut self) {
         self.findings.clear();
-        for (step, subject) in self.returned() {
-            self.ids += 1;
-            self.findings.push(finding(self.ids, step, subject, self.now));
+        for (step, subject) in self.violations() {
+            self.last_id += 1;
+            self.findings.push(finding(self.last_id, step, subject, self.now));
         }
     }
 
-    /// What goals return now: a step and what it is for.
-    pub fn returned(&self) -> Vec<(Step, Subject)> {
-        let mut returned = Vec::new();
-        for (id, view) in &self.sql.repositories {
-            let live = view.replicas.iter().filter(|one| one.state == ReplicaState::Live);
-            let counted = live.filter(|one| self.sql.fileservers[&one.fileserver_id].counts);
-            let (counted, wanted) = (counted.collect::<Vec<_>>(), view.repository.wanted as usize);
-            if counted.len() < wanted {
-                returned.push((Step::Replicate, Subject::Repository(*id)));
-            } else if counted.len() > wanted {
-                returned.push((Step::Remove, Subject::Replica(*id, counted[wanted].fileserver_id)));
+    /// Returns the current violations as (step, subject).
+    pub fn violations(&self) -> Vec<(Step, Subject)> {
+        let mut violations = Vec::new();
+        for (id, view) in &self.database.repositories {
+            let live = view.replicas.iter().filter(|item| item.state == ReplicaState::Live);
+            let counted = live.filter(|item| self.database.fileservers[&item.fileserver_id].counts_for_replication);
+            let (counted, replication_factor) = (counted.collect::<Vec<_>>(), view.repository.replication_factor as usize);
+            if counted.len() < replication_factor {
+                violations.push((Step::Replicate, Subject::Repository(*id)));
+            } else if counted.len() > replication_factor {
+                violations.push((Step::Remove, Subject::Replica(*id, counted[replication_factor].fileserver_id)));
             }
-            for one in view.replicas.iter().filter(|one| one.state == ReplicaState::Live && !one.in_sync) {
-                if self.sql.fileservers[&one.fileserver_id].health == Health::Online {
-                    returned.push((Step::Resync, Subject::Replica(*id, one.fileserver_id)));
+            for item in view.replicas.iter().filter(|item| item.state == ReplicaState::Live && !item.in_sync) {
+                if self.database.fileservers[&item.fileserver_id].health == Health::Online {
+                    violations.push((Step::Resync, Subject::Replica(*id, item.fileserver_id)));
                 }
             }
         }
-        returned
+        violations
     }
 
-    /// Whether every repository has its wanted copies, all with every push.
-    fn is_well(&self) -> bool {
-        self.sql.repositories.iter().all(|(id, view)| {
-            self.good(*id).len() == view.replicas.len()
-                && view.replicas.len() >= view.repository.wanted as usize
+    /// Whether every repository has enough replicas and all are up to date.
+    fn is_healthy(&self) -> bool {
+        self.database.repositories.iter().all(|(id, view)| {
+            self.healthy_replicas(*id).len() == view.replicas.len()
+                && view.replicas.len() >= view.repository.replication_factor as usize
         })
     }
 
-    /// What holds at every moment.
-    fn laws(&self) -> Law {
-        for (id, view) in &self.sql.repositories {
+    /// Checks the invariants that apply at every tick.
+    fn check_invariants(&self) -> InvariantResult {
+        for (id, view) in &self.database.repositories {
             let newest = view.repository.version;
-            if self.good(*id).is_empty() {
-                return Err(format!("tick {}: repository {id} has no copy with version {newest}", self.tick));
+            if self.healthy_replicas(*id).is_empty() {
+                return Err(format!("tick {}: repository {id} has no replica at version {newest}", self.tick));
             }
-            for one in view.replicas.iter().filter(|one| one.in_sync) {
-                let copy = self.agents[&one.fileserver_id].copies.get(id);
-                if copy.is_some_and(|copy| copy.whole && copy.version < newest) {
+            for item in view.replicas.iter().filter(|item| item.in_sync) {
+                let on_disk = self.agents[&item.fileserver_id].disk.get(id);
+                if on_disk.is_some_and(|on_disk| on_disk.intact && on_disk.version < newest) {
                     return Err(format!(
-                        "tick {}: repository {id} on {} is called in sync, and is behind",
-                        self.tick, one.fileserver_id
+                        "tick {}: repository {id} on {} is marked in sync but is stale",
+                        self.tick, item.fileserver_id
                     ));
                 }
             }
             let jobs = self.workers.iter().flat_map(|worker| &worker.jobs);
             let held =
-                jobs.filter(|job: &&Job| self.holds(job) && job.attempt.plan.repository_id == Some(*id));
+                jobs.filter(|job: &&SimJob| self.holds_lease(job) && job.attempt.plan.repository_id == Some(*id));
             if held.count() > 1 {
                 return Err(format!("tick {}: two attempts on repository {id}", self.tick));
             }
@@ -293,15 +294,15 @@ impl World {
         Ok(())
     }
 
-    /// Racks in which a repository has a copy that counts, as they really are.
+    /// Returns the actual racks of a repository's countable replicas.
     pub fn racks(&self, id: RepositoryId) -> Vec<RackId> {
-        let live = self.sql.repositories[&id].replicas.iter().filter(|one| one.state == ReplicaState::Live);
-        let places = live.map(|one| &self.sql.fileservers[&one.fileserver_id]);
-        places.filter(|place| place.counts).map(|place| place.rack_id).collect()
+        let live = self.database.repositories[&id].replicas.iter().filter(|item| item.state == ReplicaState::Live);
+        let servers = live.map(|item| &self.database.fileservers[&item.fileserver_id]);
+        servers.filter(|server| server.counts_for_replication).map(|server| server.rack_id).collect()
     }
 
-    /// How long a fileserver has really been away.
-    pub fn away(&self, id: FileserverId) -> Millis {
-        self.agents[&id].away
+    /// Returns how long a fileserver has actually been down.
+    pub fn downtime(&self, id: FileserverId) -> Millis {
+        self.agents[&id].downtime
     }
 }

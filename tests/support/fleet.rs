@@ -1,16 +1,16 @@
-//! A fleet of separate processes: controller, worker, agents, as a service would run them.
+//! A test fleet whose controller, workers and agents run as separate processes, as in production.
 
-use super::door::Door;
+use super::fault_proxy::FaultProxy;
 use super::port::free_port;
 use super::process::{Process, trued};
-use super::up::{Copy, copies, goals_met_since};
-use super::{secs, until};
+use super::up::{ReplicaInfo, replicas, goals_met_since};
+use super::{secs, wait_until};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output};
 
-/// Separate parts over one database.
-pub struct Fleet {
+/// Component processes that share one database.
+pub struct TestFleet {
     pub directory: PathBuf,
     pub database_url: String,
     pub url: String,
@@ -18,27 +18,28 @@ pub struct Fleet {
     pub workers: Vec<Process>,
     pub agents: Vec<Process>,
     pub routers: Vec<Process>,
-    /// For parts that are started from now on.
+    /// Extra environment variables for components started from now on.
     pub environment: Vec<(String, String)>,
     addresses: Vec<String>,
     listen: String,
     settings: PathBuf,
-    /// What each agent is started with besides.
+    /// Extra flags for each agent.
     flags: Vec<Vec<String>>,
-    others: Vec<Other>,
-    /// Names, addresses and pages of the routers.
-    fronts: Vec<(String, String, String)>,
+    extra_controllers: Vec<ExtraController>,
+    /// Each router's name, Git address and metrics address.
+    router_addresses: Vec<(String, String, String)>,
 }
 
-/// A controller beside the first.
-struct Other {
+/// An additional controller.
+struct ExtraController {
     name: String,
     listen: String,
     process: Process,
 }
 
-impl Fleet {
-    /// Enrols and starts a controller and agents, one a rack, but no worker. `settings` is the text of a configuration file.
+impl TestFleet {
+    /// Registers and starts a controller and one agent per rack, but no worker. `settings` is the
+    /// configuration file's content.
     pub fn start(directory: &Path, database_url: &str, fileservers: usize, settings: &str) -> Self {
         let file = directory.join("trued.toml");
         write_shipped(directory);
@@ -59,28 +60,28 @@ impl Fleet {
             flags: Vec::new(),
             listen,
             settings: file,
-            others: Vec::new(),
-            fronts: Vec::new(),
+            extra_controllers: Vec::new(),
+            router_addresses: Vec::new(),
         };
         fleet.on_database(&["migrate"]);
-        let enrolment = fleet.on_database(&["part", "add", "controller", "ctl-1"]);
-        std::fs::write(directory.join("ctl-1.json"), enrolment).expect("written");
-        let enrolment = fleet.on_database(&["part", "add", "worker", "wrk-1"]);
-        std::fs::write(directory.join("wrk-1.json"), enrolment).expect("written");
+        let credentials = fleet.on_database(&["part", "add", "controller", "ctl-1"]);
+        std::fs::write(directory.join("ctl-1.json"), credentials).expect("written");
+        let credentials = fleet.on_database(&["part", "add", "worker", "wrk-1"]);
+        std::fs::write(directory.join("wrk-1.json"), credentials).expect("written");
         fleet.start_controller();
         for n in 1..=fileservers {
             fleet.add_agent(n);
         }
-        fleet.all_online();
+        fleet.wait_until_countable();
         fleet
     }
 
-    /// Starts the controller (again).
+    /// Starts or restarts the controller.
     pub fn start_controller(&mut self) {
-        let mut command = self.part("serve", "ctl-1.json");
+        let mut command = self.component_command("serve", "ctl-1.json");
         command.args(["--listen", &self.listen]);
         self.controller = Some(Process::start(&mut command));
-        until("the controller answers", secs(60), || {
+        wait_until("the controller responds", secs(60), || {
             let output = self.run(&["status"]);
             let unreachable = output.status.code() == Some(5);
             if unreachable { Err(String::from_utf8_lossy(&output.stderr).into_owned()) } else { Ok(()) }
@@ -89,147 +90,148 @@ impl Fleet {
 
     /// Starts a worker.
     pub fn start_worker(&mut self) {
-        let mut command = self.part("worker", "wrk-1.json");
+        let mut command = self.component_command("worker", "wrk-1.json");
         self.workers.push(Process::start(&mut command));
     }
 
-    /// Enrols and starts a router, and says where it and its pages are. `before`: what its command line begins with.
+    /// Registers and starts a router, and returns its Git and metrics addresses. `before` is a
+    /// wrapper command to run it under.
     pub fn add_router(&mut self, name: &str, before: &[&str]) -> (String, String) {
-        let enrolment = self.on_database(&["part", "add", "router", name]);
-        std::fs::write(self.directory.join(format!("{name}.json")), enrolment).expect("written");
-        let (listen, pages) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
-        self.fronts.push((name.to_owned(), listen.clone(), pages.clone()));
-        let mut process = self.router(self.fronts.len(), before);
-        process.is_ready(secs(60));
+        let credentials = self.on_database(&["part", "add", "router", name]);
+        std::fs::write(self.directory.join(format!("{name}.json")), credentials).expect("written");
+        let (listen, metrics_address) = (format!("127.0.0.1:{}", free_port()), format!("127.0.0.1:{}", free_port()));
+        self.router_addresses.push((name.to_owned(), listen.clone(), metrics_address.clone()));
+        let mut process = self.router(self.router_addresses.len(), before);
+        process.wait_until_ready(secs(60));
         self.routers.push(process);
-        (listen, pages)
+        (listen, metrics_address)
     }
 
     fn router(&self, n: usize, before: &[&str]) -> Process {
-        let (name, listen, pages) = &self.fronts[n - 1];
-        let part = self.part("router", &format!("{name}.json"));
-        let mut command = Command::new(before.first().map_or(part.get_program(), |first| first.as_ref()));
+        let (name, listen, metrics_address) = &self.router_addresses[n - 1];
+        let component_command = self.component_command("router", &format!("{name}.json"));
+        let mut command = Command::new(before.first().map_or(component_command.get_program(), |first| first.as_ref()));
         command.args(before.iter().skip(1));
         if !before.is_empty() {
-            command.arg(part.get_program());
+            command.arg(component_command.get_program());
         }
-        command.args(part.get_args()).args(["--listen", listen]).env("TRUED_ROUTER__PAGES", pages);
-        let environment = part.get_envs().filter_map(|(name, value)| Some((name, value?)));
+        command.args(component_command.get_args()).args(["--listen", listen]).env("TRUED_ROUTER__PAGES", metrics_address);
+        let environment = component_command.get_envs().filter_map(|(name, value)| Some((name, value?)));
         command.envs(environment).env_remove("TRUED_URL").env_remove("TRUED_TOKEN");
         Process::start(&mut command)
     }
 
-    /// Where a router listens.
-    pub fn front(&self, n: usize) -> &str {
-        &self.fronts[n - 1].1
+    /// Returns a router's Git address.
+    pub fn router_address(&self, n: usize) -> &str {
+        &self.router_addresses[n - 1].1
     }
 
-    /// Kills a router and starts it again, at the same address.
+    /// Kills a router and restarts it on the same address.
     pub fn restart_router(&mut self, n: usize) {
         self.routers[n - 1].kill();
         self.routers[n - 1] = self.router(n, &[]);
     }
 
-    /// Enrols and starts one more controller.
+    /// Registers and starts another controller.
     pub fn add_controller(&mut self, name: &str) {
-        let enrolment = self.on_database(&["part", "add", "controller", name]);
-        std::fs::write(self.directory.join(format!("{name}.json")), enrolment).expect("written");
+        let credentials = self.on_database(&["part", "add", "controller", name]);
+        std::fs::write(self.directory.join(format!("{name}.json")), credentials).expect("written");
         let listen = format!("127.0.0.1:{}", free_port());
-        let process = self.other(name, &listen);
-        self.others.push(Other { name: name.to_owned(), listen, process });
+        let process = self.spawn_controller(name, &listen);
+        self.extra_controllers.push(ExtraController { name: name.to_owned(), listen, process });
     }
 
-    fn other(&self, name: &str, listen: &str) -> Process {
-        let mut command = self.part("serve", &format!("{name}.json"));
+    fn spawn_controller(&self, name: &str, listen: &str) -> Process {
+        let mut command = self.component_command("serve", &format!("{name}.json"));
         Process::start(command.args(["--listen", listen]))
     }
 
-    /// `kill -9` and a new start: 0 is the first controller, the others follow.
+    /// Kills and restarts a controller. Index 0 is the first controller.
     pub fn kill_controller(&mut self, n: usize) {
         if n == 0 {
             self.controller.as_mut().expect("running").kill();
-            let mut command = self.part("serve", "ctl-1.json");
+            let mut command = self.component_command("serve", "ctl-1.json");
             self.controller = Some(Process::start(command.args(["--listen", &self.listen])));
             return;
         }
-        let (name, listen) = (self.others[n - 1].name.clone(), self.others[n - 1].listen.clone());
-        self.others[n - 1].process.kill();
-        self.others[n - 1].process = self.other(&name, &listen);
+        let (name, listen) = (self.extra_controllers[n - 1].name.clone(), self.extra_controllers[n - 1].listen.clone());
+        self.extra_controllers[n - 1].process.kill();
+        self.extra_controllers[n - 1].process = self.spawn_controller(&name, &listen);
     }
 
-    /// `kill -9` and a new start.
+    /// Kills and restarts a worker.
     pub fn kill_worker(&mut self, n: usize) {
         self.workers[n].kill();
-        let mut command = self.part("worker", "wrk-1.json");
+        let mut command = self.component_command("worker", "wrk-1.json");
         self.workers[n] = Process::start(&mut command);
     }
 
-    /// The copies of a repository; none when the API did not answer.
-    pub fn copies_if_answered(&self, name: &str) -> Vec<Copy> {
+    /// Returns a repository's replicas, or an empty list if the API does not respond.
+    pub fn try_replicas(&self, name: &str) -> Vec<ReplicaInfo> {
         let output = self.run(&["repo", "show", name, "-o", "json"]);
-        serde_json::from_slice(&output.stdout).map(|shown| copies(&shown)).unwrap_or_default()
+        serde_json::from_slice(&output.stdout).map(|shown| replicas(&shown)).unwrap_or_default()
     }
 
-    fn part(&self, role: &str, enrolment: &str) -> Command {
+    fn component_command(&self, role: &str, credentials: &str) -> Command {
         let mut command = trued();
-        command.env("TRUED_TEST_POINTS", self.points());
+        command.env("TRUED_TEST_POINTS", self.failpoints_file());
         command.envs(self.environment.iter().map(|(name, value)| (name, value)));
         command.arg("--config").arg(&self.settings).arg(role);
         command
             .args(["--database-url", &self.database_url, "--enrolment"])
-            .arg(self.directory.join(enrolment));
+            .arg(self.directory.join(credentials));
         command
     }
 
-    /// With a capacity, so that it is no matter how full the disk of this machine is.
+    /// Sets an explicit capacity so that tests do not depend on the host's free space.
     fn add_agent(&mut self, n: usize) {
         self.add_agent_in(n, n, "100GiB".to_owned());
     }
 
-    /// Adds fileserver `fs-N` in a rack, with so many bytes, and starts its agent.
+    /// Adds fileserver `fs-N` with the given rack and capacity, and starts its agent.
     pub fn add_agent_in(&mut self, n: usize, rack: usize, capacity: String) {
         let address = format!("127.0.0.1:{}", free_port());
         self.add(n, &format!("rack-{rack}"), &["--capacity".to_owned(), capacity], &address, &address);
     }
 
-    /// Adds fileserver `fs-N` in a rack of its own that everybody reaches through a door alone.
-    pub fn add_agent_behind_door(&mut self, n: usize) -> Door {
+    /// Adds fileserver `fs-N` in its own rack, reachable only through a fault proxy.
+    pub fn add_agent_behind_proxy(&mut self, n: usize) -> FaultProxy {
         let address = format!("127.0.0.1:{}", free_port());
-        let door = Door::to(&address);
+        let proxy = FaultProxy::to(&address);
         let flags = ["--capacity".to_owned(), "100GiB".to_owned()];
-        self.add(n, &format!("rack-{n}"), &flags, &address, &door.address);
-        door
+        self.add(n, &format!("rack-{n}"), &flags, &address, &proxy.address);
+        proxy
     }
 
-    fn add(&mut self, n: usize, rack: &str, flags: &[String], address: &str, known_at: &str) {
+    fn add(&mut self, n: usize, rack: &str, flags: &[String], address: &str, advertised: &str) {
         let name = format!("fs-{n}");
         let output = trued()
             .env("TRUED_URL", &self.url)
-            .args(["fileserver", "add", &name, "--rack", rack, "--url", &format!("http://{known_at}")])
+            .args(["fileserver", "add", &name, "--rack", rack, "--url", &format!("http://{advertised}")])
             .output()
-            .expect("the program runs");
+            .expect("run trued");
         assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-        let enrolment = output.stdout;
+        let credentials = output.stdout;
         let file = self.directory.join(format!("{name}.json"));
-        std::fs::write(&file, enrolment).expect("written");
+        std::fs::write(&file, credentials).expect("written");
         self.addresses.push(address.to_owned());
         self.flags.push(flags.to_vec());
         self.agents.push(self.agent(n));
     }
 
-    /// The file with the name of the point at which a process is to end.
-    pub fn points(&self) -> PathBuf {
+    /// Path of the file that names the failpoint at which a process exits.
+    pub fn failpoints_file(&self) -> PathBuf {
         self.directory.join("points")
     }
 
-    /// Starts agents and workers again that are gone.
-    pub fn revive(&mut self) {
+    /// Restarts agents that have exited, and starts a worker if none is running.
+    pub fn restart_exited(&mut self) {
         for n in 1..=self.agents.len() {
-            if self.agents[n - 1].is_gone() {
+            if self.agents[n - 1].has_exited() {
                 self.agents[n - 1] = self.agent(n);
             }
         }
-        self.workers.retain_mut(|worker| !worker.is_gone());
+        self.workers.retain_mut(|worker| !worker.has_exited());
         if self.workers.is_empty() {
             self.start_worker();
         }
@@ -238,7 +240,7 @@ impl Fleet {
     fn agent(&self, n: usize) -> Process {
         let (name, address) = (format!("fs-{n}"), &self.addresses[n - 1]);
         let mut command = trued();
-        command.env("TRUED_TEST_POINTS", self.points());
+        command.env("TRUED_TEST_POINTS", self.failpoints_file());
         command.arg("agent").arg("--enrolment").arg(self.directory.join(format!("{name}.json")));
         command
             .arg("--root")
@@ -248,62 +250,62 @@ impl Fleet {
         Process::start(&mut command)
     }
 
-    /// Kills an agent and starts it again, at the same address.
+    /// Kills an agent and restarts it on the same address.
     pub fn restart_agent(&mut self, n: usize) {
         self.agents[n - 1].kill();
         self.agents[n - 1] = self.agent(n);
     }
 
-    /// Where an agent listens.
+    /// Returns an agent's listen address.
     pub fn address(&self, n: usize) -> &str {
         &self.addresses[n - 1]
     }
 
-    /// Waits until all are online and count.
-    pub fn all_online(&self) {
-        until("all fileservers are online and count", secs(60), || {
+    /// Waits until all fileservers are online and countable.
+    pub fn wait_until_countable(&self) {
+        wait_until("all fileservers are online and countable", secs(60), || {
             let listed = self.json(&["fileserver", "list"]);
             let all = listed["fileservers"].as_array().expect("fileservers");
-            let good = all.iter().all(|one| one["health"] == "online" && one["counts"] == true);
-            if good { Ok(()) } else { Err(format!("{listed:#}")) }
+            let ready = all.iter().all(|fileserver| fileserver["health"] == "online" && fileserver["counts"] == true);
+            if ready { Ok(()) } else { Err(format!("{listed:#}")) }
         });
     }
 
-    /// Waits until all are online: one that is being emptied is, and does not count.
-    pub fn all_answer(&self) {
-        until("all fileservers are online", secs(60), || {
+    /// Waits until all fileservers are online, including evacuating ones, which are not countable.
+    pub fn wait_until_online(&self) {
+        wait_until("all fileservers are online", secs(60), || {
             let listed = self.json(&["fileserver", "list"]);
             let all = listed["fileservers"].as_array().expect("fileservers");
-            if all.iter().all(|one| one["health"] == "online") { Ok(()) } else { Err(format!("{listed:#}")) }
+            if all.iter().all(|fileserver| fileserver["health"] == "online") { Ok(()) } else { Err(format!("{listed:#}")) }
         });
     }
 
     /// Runs a command against the API.
     pub fn run(&self, arguments: &[&str]) -> Output {
-        trued().args(["--url", &self.url]).args(arguments).output().expect("the program runs")
+        trued().args(["--url", &self.url]).args(arguments).output().expect("run trued")
     }
 
-    /// What a command says, whatever it ends with.
-    pub fn done_or_open(&self, arguments: &[&str]) -> String {
+    /// Returns a command's stdout regardless of its exit code.
+    pub fn run_unchecked(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         String::from_utf8_lossy(&output.stdout).into_owned()
     }
 
     /// Runs a command that must succeed.
-    pub fn done(&self, arguments: &[&str]) -> String {
+    pub fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         assert!(
             output.status.success(),
             "trued {arguments:?}: {}\n{}",
             String::from_utf8_lossy(&output.stderr),
-            self.said()
+            self.logs()
         );
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// Sets a limit from now on.
-    pub fn limit(&self, name: &str, value: &str) {
-        self.done(&["limits", "set", name, value, "--reason", "the test wants it"]);
+    /// Overrides a limit.
+    pub fn set_limit(&self, name: &str, value: &str) {
+        self.run_ok(&["limits", "set", name, value, "--reason", "the test wants it"]);
     }
 
     fn on_database(&self, arguments: &[&str]) -> String {
@@ -313,7 +315,7 @@ impl Fleet {
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// Runs a command and reads its JSON.
+    /// Runs a command and parses its JSON output.
     pub fn json(&self, arguments: &[&str]) -> Value {
         let mut all = arguments.to_vec();
         all.extend(["-o", "json"]);
@@ -323,32 +325,32 @@ impl Fleet {
         })
     }
 
-    /// The copies of a repository.
-    pub fn copies(&self, name: &str) -> Vec<Copy> {
-        copies(&self.json(&["repo", "show", name]))
+    /// Returns a repository's replicas.
+    pub fn replicas(&self, name: &str) -> Vec<ReplicaInfo> {
+        replicas(&self.json(&["repo", "show", name]))
     }
 
-    /// Waits until every goal is met by an evaluation that began after now.
-    pub fn met(&self, within: u64) {
-        let asked = trued::clock::now();
-        until("every goal is met", secs(within), || {
+    /// Waits until every goal is met by an evaluation that started after this call.
+    pub fn wait_until_goals_met(&self, timeout_secs: u64) {
+        let since = trued::clock::now();
+        wait_until("every goal is met", secs(timeout_secs), || {
             let status = self.json(&["status"]);
-            goals_met_since(&status, asked).map_err(|last| format!("{last}\n{}", self.said()))
+            goals_met_since(&status, since).map_err(|last| format!("{last}\n{}", self.logs()))
         });
     }
 
-    /// What controller and workers said.
-    pub fn said(&self) -> String {
-        let mut said = String::new();
+    /// Returns the output of the controller, workers and routers.
+    pub fn logs(&self) -> String {
+        let mut logs = String::new();
         for process in self.controller.iter().chain(&self.workers).chain(&self.routers) {
-            said.push_str(&process.said());
-            said.push_str("\n---\n");
+            logs.push_str(&process.logs());
+            logs.push_str("\n---\n");
         }
-        said
+        logs
     }
 }
 
-/// Repairs of the fleet's own, so that a test may change them.
+/// Writes a private copy of the built-in repairs for the test to edit.
 fn write_shipped(directory: &Path) {
-    trued::repair::library::write_shipped(&directory.join("repairs")).expect("repairs are written");
+    trued::repair::library::write_shipped(&directory.join("repairs")).expect("write repair files");
 }

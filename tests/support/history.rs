@@ -1,4 +1,4 @@
-//! What SQL remembers of attempts, read past the program.
+//! Reads attempt and evaluation history directly from the database.
 
 use sqlx::FromRow;
 use sqlx::postgres::PgRow;
@@ -6,9 +6,9 @@ use sqlx::sqlite::SqliteRow;
 use std::str::FromStr as _;
 use trued::goal::schedule::Timetable;
 
-/// One ended attempt.
+/// A finished attempt.
 #[derive(Debug, Clone, FromRow)]
-pub struct Ended {
+pub struct FinishedAttempt {
     pub repository: i64,
     pub repair: String,
     pub outcome: String,
@@ -19,16 +19,16 @@ pub struct Ended {
     pub write_lock: bool,
 }
 
-const TEXT: &str = "SELECT repository_id AS repository, repair, outcome, epoch, queued_at, started_at, finished_at, \
+const HISTORY_QUERY: &str = "SELECT repository_id AS repository, repair, outcome, epoch, queued_at, started_at, finished_at, \
                            COALESCE(CAST(plan->'write_lock' AS TEXT), '') = 'true' AS write_lock \
                       FROM attempt_history ORDER BY finished_at, id";
 
-/// All ended attempts, in the order of their ends.
-pub fn attempts(url: &str) -> Vec<Ended> {
-    rows(url, TEXT)
+/// Returns all finished attempts in order of completion.
+pub fn attempts(url: &str) -> Vec<FinishedAttempt> {
+    rows(url, HISTORY_QUERY)
 }
 
-/// The repairs of all attempts that wait for a worker.
+/// Returns the repair name of each queued attempt.
 pub fn queued(url: &str) -> Vec<String> {
     let found: Vec<(String,)> = rows(url, "SELECT repair FROM attempts WHERE state = 'queued' ORDER BY id");
     found.into_iter().map(|(repair,)| repair).collect()
@@ -38,69 +38,71 @@ fn rows<T>(url: &str, text: &'static str) -> Vec<T>
 where
     T: for<'r> FromRow<'r, SqliteRow> + for<'r> FromRow<'r, PgRow> + Send + Unpin,
 {
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     runtime.block_on(async {
         if url.starts_with("sqlite:") {
             use sqlx::ConnectOptions as _;
-            let options = sqlx::sqlite::SqliteConnectOptions::from_str(url).expect("a URL").read_only(true);
-            let mut connection = options.connect().await.expect("the file opens");
+            let options = sqlx::sqlite::SqliteConnectOptions::from_str(url).expect("parse database URL").read_only(true);
+            let mut connection = options.connect().await.expect("open SQLite file");
             sqlx::query_as(text).fetch_all(&mut connection).await.expect("rows")
         } else {
             use sqlx::Connection as _;
-            let mut connection = sqlx::PgConnection::connect(url).await.expect("the server answers");
+            let mut connection = sqlx::PgConnection::connect(url).await.expect("connect to PostgreSQL");
             sqlx::query_as(text).fetch_all(&mut connection).await.expect("rows")
         }
     })
 }
 
-/// No goal was evaluated twice for one time of its schedule. One that was late for its time, on a busy machine, may begin
-/// just before the next, so two are that which began close to each other with no time of the schedule between them.
-pub fn assert_evaluated_once_a_schedule(url: &str, schedule: &str) {
-    let schedule = cron::Schedule::from_str(schedule).expect("a schedule");
+/// Asserts that goals are evaluated once per scheduled time. A late evaluation can start just
+/// before the next, so two count as duplicates only if they are close together with no scheduled
+/// time between them.
+pub fn assert_no_duplicate_evaluations(url: &str, schedule: &str) {
+    let schedule = cron::Schedule::from_str(schedule).expect("parse schedule");
     let text = "SELECT goal, began_at FROM evaluations WHERE error IS NULL ORDER BY goal, began_at";
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     let rows: Vec<(String, i64)> = runtime.block_on(async {
         use sqlx::Connection as _;
-        let mut connection = sqlx::PgConnection::connect(url).await.expect("the server answers");
+        let mut connection = sqlx::PgConnection::connect(url).await.expect("connect to PostgreSQL");
         sqlx::query_as(text).fetch_all(&mut connection).await.expect("rows")
     });
-    // The first of all is made at once, whenever the next is due.
+    // Skip each goal's first evaluation, which runs immediately regardless of the schedule.
     let mut seen = std::collections::HashSet::new();
     let rows: Vec<_> = rows.into_iter().filter(|(goal, _)| !seen.insert(goal.clone())).collect();
-    let for_one_time = |goal: &str, one: i64, next: i64| {
-        let times = Timetable { schedule: &schedule, goal, between: false };
-        next - one < times.next(one).period / 2 && times.missed(one, next) == 0
+    let same_slot = |goal: &str, current: i64, next: i64| {
+        let times = Timetable { schedule: &schedule, goal, staggered: false };
+        next - current < times.next(current).period / 2 && times.missed(current, next) == 0
     };
-    let twice: Vec<_> = rows
+    let duplicates: Vec<_> = rows
         .windows(2)
         // Corruption triggers early evaluations of these two goals by design.
-        .filter(|two| !["replicas-match", "replicas-verified"].contains(&two[0].0.as_str()))
-        .filter(|two| two[0].0 == two[1].0 && for_one_time(&two[0].0, two[0].1, two[1].1))
+        .filter(|pair| !["replicas-match", "replicas-verified"].contains(&pair[0].0.as_str()))
+        .filter(|pair| pair[0].0 == pair[1].0 && same_slot(&pair[0].0, pair[0].1, pair[1].1))
         .collect();
-    let gaps = rows.windows(2).filter(|two| two[0].0 == two[1].0).map(|two| two[1].1 - two[0].1);
+    let gaps = rows.windows(2).filter(|pair| pair[0].0 == pair[1].0).map(|pair| pair[1].1 - pair[0].1);
     let longest = gaps.max().unwrap_or(0);
-    println!("{} evaluations, {longest} ms apart at most; twice for one time: {twice:?}", rows.len());
-    // A controller that is killed amid an evaluation has the goal until its lease ends, and so may the next one.
+    println!("{} evaluations, longest gap {longest} ms; duplicates: {duplicates:?}", rows.len());
+    // A controller killed during an evaluation blocks the goal until its lease expires, and this
+    // can happen twice in a row.
     assert!(
-        u128::from(longest.unsigned_abs()) < super::promised(super::secs(60)).as_millis(),
-        "a goal was left out"
+        u128::from(longest.unsigned_abs()) < super::scaled_timeout(super::secs(60)).as_millis(),
+        "a goal was not evaluated for too long"
     );
-    assert!(rows.len() > 10, "goals were evaluated");
-    // A controller that starts evaluates what is overdue at once, so a kill may bring one forward.
-    assert!(twice.len() * 50 <= rows.len(), "evaluated twice in a schedule: {twice:?} of {}", rows.len());
+    assert!(rows.len() > 10, "too few evaluations");
+    // A restarted controller evaluates overdue goals immediately, so allow a few early evaluations.
+    assert!(duplicates.len() * 50 <= rows.len(), "duplicate evaluations: {duplicates:?} of {}", rows.len());
 }
 
-/// No two attempts on one repository ran at the same time, and each claim had an epoch of its own.
-pub fn assert_one_at_a_time(attempts: &[Ended]) {
-    for (n, one) in attempts.iter().enumerate() {
-        let Some(began) = one.started_at else { continue };
-        for other in attempts[..n].iter().filter(|other| other.repository == one.repository) {
+/// Asserts that attempts on the same repository never overlapped and had distinct epochs.
+pub fn assert_no_overlapping_attempts(attempts: &[FinishedAttempt]) {
+    for (n, current) in attempts.iter().enumerate() {
+        let Some(started) = current.started_at else { continue };
+        for other in attempts[..n].iter().filter(|other| other.repository == current.repository) {
             let overlaps =
-                other.started_at.is_some_and(|start| start < one.finished_at && began < other.finished_at);
-            assert!(!overlaps, "two at once: {other:?} and {one:?}");
+                other.started_at.is_some_and(|start| start < current.finished_at && started < other.finished_at);
+            assert!(!overlaps, "overlapping attempts: {other:?} and {current:?}");
             assert!(
-                other.started_at.is_none() || other.epoch != one.epoch,
-                "one epoch twice: {other:?} and {one:?}"
+                other.started_at.is_none() || other.epoch != current.epoch,
+                "duplicate epoch: {other:?} and {current:?}"
             );
         }
     }

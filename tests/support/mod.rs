@@ -1,9 +1,9 @@
-//! What the integration tests share: real repositories, real processes, waiting on conditions.
+//! Shared helpers for integration tests: repositories, processes and polling.
 
 pub mod browser;
-pub mod chance;
-pub mod damage;
-pub mod door;
+pub mod rng;
+pub mod corruption;
+pub mod fault_proxy;
 pub mod engine;
 pub mod fleet;
 pub mod history;
@@ -17,44 +17,45 @@ pub mod up;
 
 use std::time::{Duration, Instant};
 
-/// Waits until it is so, and fails with `what` and the last thing seen. To ask is to start a process, so that tests side by
-/// side would keep the machine busy with questions: each spends a tenth of its wait on them.
-pub fn until(what: &str, within: Duration, seen: impl FnMut() -> Result<(), String>) {
-    until_or_tell(what, within, seen, String::new);
+/// Polls until the check succeeds, or panics with `what` and the last error. Checks usually spawn a
+/// process, so polling is limited to about a tenth of the time to leave CPU for parallel tests.
+pub fn wait_until(what: &str, timeout: Duration, check: impl FnMut() -> Result<(), String>) {
+    wait_until_with_diagnostics(what, timeout, check, String::new);
 }
 
-/// The same; a failure tells the story too, which is asked for then alone.
-pub fn until_or_tell(
+/// Like [`wait_until`], but adds diagnostics to the panic message. They are only computed on
+/// failure.
+pub fn wait_until_with_diagnostics(
     what: &str,
-    within: Duration,
-    mut seen: impl FnMut() -> Result<(), String>,
-    story: impl Fn() -> String,
+    timeout: Duration,
+    mut check: impl FnMut() -> Result<(), String>,
+    diagnostics: impl Fn() -> String,
 ) {
-    let deadline = Instant::now() + within;
+    let deadline = Instant::now() + timeout;
     loop {
-        let asked = Instant::now();
-        match seen() {
+        let check_started = Instant::now();
+        match check() {
             Ok(()) => return,
             Err(last) if Instant::now() > deadline => {
-                panic!("not within {within:?}: {what}; last seen: {last}\n{}", story())
+                panic!("timed out after {timeout:?} waiting until {what}; last result: {last}\n{}", diagnostics())
             }
-            Err(_) => std::thread::sleep((asked.elapsed() * 9).clamp(Duration::from_millis(100), secs(1))),
+            Err(_) => std::thread::sleep((check_started.elapsed() * 9).clamp(Duration::from_millis(100), secs(1))),
         }
     }
 }
 
-/// How long a test waits for what is promised within a time: a machine that is busy with other tests is given three times
-/// that. A run with `TRUED_TEST_LONG` has the machine to itself, and holds the program to its word.
-pub fn promised(within: Duration) -> Duration {
-    if is_long() { within } else { within * 3 }
+/// Triples a documented time limit to allow for parallel tests. With `TRUED_TEST_LONG` the machine
+/// is otherwise idle, so the exact limit applies.
+pub fn scaled_timeout(timeout: Duration) -> Duration {
+    if is_long() { timeout } else { timeout * 3 }
 }
 
-/// Whether tests take the time to show all there is.
+/// Whether the long, exhaustive test variants are enabled.
 pub fn is_long() -> bool {
     std::env::var_os("TRUED_TEST_LONG").is_some()
 }
 
-/// Seconds, for short.
+/// Shorthand for `Duration::from_secs`.
 pub const fn secs(seconds: u64) -> Duration {
     Duration::from_secs(seconds)
 }

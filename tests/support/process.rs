@@ -1,4 +1,4 @@
-//! Child processes that are killed with the test, whole group, whatever happens.
+//! Child processes whose whole process group is killed when the test ends.
 
 use std::io::{BufRead as _, BufReader, Read};
 use std::os::unix::process::CommandExt as _;
@@ -6,31 +6,31 @@ use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-/// The program under test: the one that was built with this, or `TRUED_TEST_PROGRAM`.
+/// Returns the binary under test: `TRUED_TEST_PROGRAM`, or the one built by Cargo.
 pub fn program() -> std::ffi::OsString {
     std::env::var_os("TRUED_TEST_PROGRAM").unwrap_or_else(|| env!("CARGO_BIN_EXE_trued").into())
 }
 
-/// The library that gives a process another clock, where it is installed.
+/// Returns the path to libfaketime if it is installed.
 pub fn faketime() -> Option<String> {
     let found = ["/usr/lib/x86_64-linux-gnu", "/usr/lib/aarch64-linux-gnu", "/usr/lib64", "/usr/lib"];
-    let path = |place: &str| format!("{place}/faketime/libfaketime.so.1");
+    let path = |directory: &str| format!("{directory}/faketime/libfaketime.so.1");
     found.into_iter().map(path).find(|path| std::path::Path::new(path).is_file())
 }
 
-/// A command of the program under test.
+/// Builds a command for the binary under test.
 pub fn trued() -> Command {
     let mut command = Command::new(program());
     command.env_remove("TRUED_URL").env_remove("TRUED_TOKEN").env("NO_COLOR", "1");
     command
 }
 
-/// The same on a terminal, which `script` makes (Debian has it everywhere): what is typed there comes from its input.
-/// After two minutes it is ended.
-pub fn on_a_terminal(words: &[&str]) -> Command {
-    let quoted = |word: &str| format!("'{}'", word.replace('\'', "'\\''"));
+/// Builds a command that runs the binary in a pseudo-terminal using `script`, which Debian always
+/// includes. Stdin becomes terminal input. Times out after two minutes.
+pub fn trued_in_terminal(arguments: &[&str]) -> Command {
+    let quoted = |argument: &str| format!("'{}'", argument.replace('\'', "'\\''"));
     let program = program();
-    let line = [program.to_str().expect("text")].into_iter().chain(words.iter().copied());
+    let line = [program.to_str().expect("text")].into_iter().chain(arguments.iter().copied());
     let line = line.map(quoted).collect::<Vec<_>>().join(" ");
     let mut command = Command::new("script");
     let line = format!("stty rows 24 cols 80; exec timeout --foreground 120 {line}");
@@ -39,101 +39,102 @@ pub fn on_a_terminal(words: &[&str]) -> Command {
     command
 }
 
-/// A process with everything it said.
+/// A child process and its captured output.
 pub struct Process {
     child: Child,
-    said: Arc<Mutex<String>>,
+    logs: Arc<Mutex<String>>,
 }
 
 impl Process {
-    /// Starts it in a group of its own, collecting both outputs.
+    /// Starts the command in its own process group, capturing stdout and stderr.
     pub fn start(command: &mut Command) -> Self {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped()).process_group(0);
-        let mut child = command.spawn().expect("the program starts");
-        let said = Arc::new(Mutex::new(String::new()));
-        collect(child.stdout.take(), &said);
-        collect(child.stderr.take(), &said);
-        Self { child, said }
+        let mut child = command.spawn().expect("spawn process");
+        let logs = Arc::new(Mutex::new(String::new()));
+        collect(child.stdout.take(), &logs);
+        collect(child.stderr.take(), &logs);
+        Self { child, logs }
     }
 
     pub fn pid(&self) -> i32 {
-        i32::try_from(self.child.id()).expect("a pid")
+        i32::try_from(self.child.id()).expect("pid fits in i32")
     }
 
-    /// Whether it has ended, however.
-    pub fn is_gone(&mut self) -> bool {
+    /// Whether the process has exited for any reason.
+    pub fn has_exited(&mut self) -> bool {
         self.child.try_wait().is_ok_and(|status| status.is_some())
     }
 
-    /// Everything it said so far.
-    pub fn said(&self) -> String {
-        self.said.lock().expect("no panic while held").clone()
+    /// Returns all output so far.
+    pub fn logs(&self) -> String {
+        self.logs.lock().expect("mutex poisoned").clone()
     }
 
-    /// Waits until it has said this.
-    pub fn hears(&mut self, what: &str, within: Duration) {
-        self.hears_that(what, within, |said| said.contains(what));
+    /// Waits until the output contains the given text.
+    pub fn wait_for_output(&mut self, what: &str, timeout: Duration) {
+        self.wait_for_output_matching(what, timeout, |logs| logs.contains(what));
     }
 
-    /// Waits until it says that it is ready: "not ready after 10 s" is another thing.
-    pub fn is_ready(&mut self, within: Duration) {
-        self.hears_that("ready", within, |said| said.lines().any(|line| line.starts_with("ready")));
+    /// Waits for a line that starts with "ready". A substring match would also accept "not ready
+    /// after 10 s".
+    pub fn wait_until_ready(&mut self, timeout: Duration) {
+        self.wait_for_output_matching("ready", timeout, |logs| logs.lines().any(|line| line.starts_with("ready")));
     }
 
-    fn hears_that(&mut self, what: &str, within: Duration, is_said: impl Fn(&str) -> bool) {
-        super::until(&format!("process says {what:?}"), within, || {
-            let said = self.said();
-            if is_said(&said) {
+    fn wait_for_output_matching(&mut self, what: &str, timeout: Duration, matches: impl Fn(&str) -> bool) {
+        super::wait_until(&format!("the process prints {what:?}"), timeout, || {
+            let logs = self.logs();
+            if matches(&logs) {
                 return Ok(());
             }
             if let Ok(Some(status)) = self.child.try_wait() {
-                panic!("ended with {status} before it said {what:?}; it said:\n{said}");
+                panic!("exited with {status} before printing {what:?}; output:\n{logs}");
             }
-            Err(said)
+            Err(logs)
         });
     }
 
-    /// Sends a signal by name to the process alone, not its group.
+    /// Sends the named signal to the process, not to its group.
     pub fn signal(&self, name: &str) {
         signal(self.pid(), name);
     }
 
-    /// `kill -9`, and waits for its end.
+    /// Sends `SIGKILL` and waits for the process to exit.
     pub fn kill(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 
-    /// Waits for its end by itself.
-    pub fn ends(&mut self, within: Duration) -> Option<i32> {
-        let (mut code, pid, said) = (None, self.pid(), Arc::clone(&self.said));
-        let ended = || match self.child.try_wait() {
+    /// Waits for the process to exit and returns its exit code.
+    pub fn wait_for_exit(&mut self, timeout: Duration) -> Option<i32> {
+        let (mut code, pid, logs) = (None, self.pid(), Arc::clone(&self.logs));
+        let exited = || match self.child.try_wait() {
             Ok(Some(status)) => {
                 code = status.code();
                 Ok(())
             }
             other => Err(format!("{other:?}")),
         };
-        super::until_or_tell("process ends", within, ended, || {
-            held_up(pid, &said.lock().expect("no panic while held"))
+        super::wait_until_with_diagnostics("the process exits", timeout, exited, || {
+            describe_hung_process(pid, &logs.lock().expect("mutex poisoned"))
         });
         code
     }
 }
 
-/// What a process that does not end is, what each of its threads waits for, and the last that it said.
-fn held_up(pid: i32, said: &str) -> String {
+/// Describes a hung process: its command line, each thread's wait state and its last output.
+fn describe_hung_process(pid: i32, logs: &str) -> String {
     let read = |what: String| std::fs::read_to_string(format!("/proc/{pid}/{what}")).unwrap_or_default();
     let threads =
         std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten().map(|thread| {
             let thread = thread.file_name();
-            let tells = |what: &str| read(format!("task/{}/{what}", thread.display())).trim().to_owned();
-            format!("{} {}: {}", tells("comm"), tells("wchan"), tells("syscall"))
+            let thread_file = |what: &str| read(format!("task/{}/{what}", thread.display())).trim().to_owned();
+            format!("{} {}: {}", thread_file("comm"), thread_file("wchan"), thread_file("syscall"))
         });
-    let lines: Vec<_> = said.lines().collect();
+    let lines: Vec<_> = logs.lines().collect();
     let last = lines[lines.len().saturating_sub(30)..].iter().map(ToString::to_string);
-    let story = std::iter::once(read("cmdline".to_owned()).replace('\0', " ")).chain(threads).chain(last);
-    story.collect::<Vec<_>>().join("\n")
+    let report = std::iter::once(read("cmdline".to_owned()).replace('\0', " ")).chain(threads).chain(last);
+    report.collect::<Vec<_>>().join("\n")
 }
 
 impl Drop for Process {
@@ -145,34 +146,34 @@ impl Drop for Process {
     }
 }
 
-/// Sends a signal by name to one process. One that is to stop has stopped afterwards: `kill` does not wait for that, and on a
-/// busy machine threads go on until the one that was told has its turn.
+/// Sends the named signal to one process. For `STOP`, also waits until every thread has stopped,
+/// because `kill` returns first and threads can keep running on a busy machine.
 pub fn signal(pid: i32, name: &str) {
     let status = Command::new("kill").args([&format!("-{name}"), &pid.to_string()]).status();
     assert!(status.is_ok_and(|status| status.success()), "kill -{name} {pid}");
     if name == "STOP" {
-        let stands = || if runs(pid) { Err(held_up(pid, "")) } else { Ok(()) };
-        super::until("every thread has stopped", super::secs(60), stands);
+        let stopped = || if is_running(pid) { Err(describe_hung_process(pid, "")) } else { Ok(()) };
+        super::wait_until("every thread has stopped", super::secs(60), stopped);
     }
 }
 
-/// Whether any thread of it is neither stopped nor gone.
-fn runs(pid: i32) -> bool {
+/// Whether any thread is neither stopped nor dead.
+fn is_running(pid: i32) -> bool {
     let threads = std::fs::read_dir(format!("/proc/{pid}/task")).into_iter().flatten().flatten();
     threads
         .filter_map(|thread| std::fs::read_to_string(thread.path().join("stat")).ok())
         .any(|stat| stat.rsplit_once(") ").is_some_and(|(_, state)| !state.starts_with(['T', 't', 'Z', 'X'])))
 }
 
-#[allow(clippy::disallowed_methods, reason = "a reader thread that ends with its pipe")]
-fn collect(from: Option<impl Read + Send + 'static>, said: &Arc<Mutex<String>>) {
+#[allow(clippy::disallowed_methods, reason = "the reader thread exits when its pipe closes")]
+fn collect(from: Option<impl Read + Send + 'static>, logs: &Arc<Mutex<String>>) {
     let Some(from) = from else { return };
-    let said = Arc::clone(said);
+    let logs = Arc::clone(logs);
     std::thread::spawn(move || {
         for line in BufReader::new(from).split(b'\n').map_while(Result::ok) {
-            let mut said = said.lock().expect("no panic while held");
-            said.push_str(&String::from_utf8_lossy(&line));
-            said.push('\n');
+            let mut logs = logs.lock().expect("mutex poisoned");
+            logs.push_str(&String::from_utf8_lossy(&line));
+            logs.push('\n');
         }
     });
 }

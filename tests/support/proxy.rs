@@ -1,4 +1,4 @@
-//! A proxy that adds a delay to every answer, while told to.
+//! A TCP proxy that adds configurable latency to responses.
 
 use std::io::{Read as _, Write as _};
 use std::net::{Shutdown, TcpListener, TcpStream};
@@ -6,17 +6,17 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-/// Listens for as long as the test's process lives.
-pub struct Proxy {
+/// Listens until the test process exits.
+pub struct DelayProxy {
     pub port: u16,
     delay_ms: Arc<AtomicU64>,
 }
 
-impl Proxy {
-    /// A proxy on a host, before an address, without delay at first.
-    pub fn before(to: String, host: &str) -> Self {
-        let listener = TcpListener::bind((host, 0)).expect("a port");
-        let port = listener.local_addr().expect("an address").port();
+impl DelayProxy {
+    /// Starts a proxy on `host` that forwards to `to`, initially without delay.
+    pub fn start(to: String, host: &str) -> Self {
+        let listener = TcpListener::bind((host, 0)).expect("bind port");
+        let port = listener.local_addr().expect("read local address").port();
         let delay_ms = Arc::new(AtomicU64::new(0));
         let delay = Arc::clone(&delay_ms);
         std::thread::spawn(move || {
@@ -36,12 +36,12 @@ impl Proxy {
 fn connection(client: TcpStream, to: &str, delay_ms: &AtomicU64) {
     let Ok(server) = TcpStream::connect(to) else { return };
     let _ = (client.set_nodelay(true), server.set_nodelay(true));
-    let (Ok(client_too), Ok(server_too)) = (client.try_clone(), server.try_clone()) else { return };
-    std::thread::spawn(move || pass_on(client, server_too, &AtomicU64::new(0)));
-    pass_on(server, client_too, delay_ms);
+    let (Ok(client_clone), Ok(server_clone)) = (client.try_clone(), server.try_clone()) else { return };
+    std::thread::spawn(move || forward(client, server_clone, &AtomicU64::new(0)));
+    forward(server, client_clone, delay_ms);
 }
 
-fn pass_on(mut from: TcpStream, mut to: TcpStream, delay_ms: &AtomicU64) {
+fn forward(mut from: TcpStream, mut to: TcpStream, delay_ms: &AtomicU64) {
     let mut buffer = vec![0; 64 * 1024];
     while let Ok(length) = from.read(&mut buffer) {
         let delay = delay_ms.load(Ordering::Relaxed);

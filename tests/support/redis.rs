@@ -1,29 +1,30 @@
-//! A Redis of the test's own, on a port of its own, that can be paused, filled, flushed and killed.
+//! A private Redis server that tests can pause, fill, flush and kill.
 
 use super::process::Process;
-use super::{secs, until};
+use super::{secs, wait_until};
 use std::io::{Read as _, Write as _};
 use std::net::TcpStream;
 use std::process::Command;
 use std::time::Duration;
 
-/// A place for a server, and the server while it runs.
+/// A server's port and directory and, while it runs, its process.
 pub struct Redis {
     pub port: u16,
-    /// Its address: loopback, unless others are to reach it.
+    /// Listen address; loopback by default.
     pub address: String,
     directory: tempfile::TempDir,
     server: Option<Process>,
 }
 
 impl Redis {
-    /// A place, nothing started; none where no server is installed.
-    pub fn place() -> Option<Self> {
+    /// Allocates a port and directory without starting the server. Returns `None` if Redis is not
+    /// installed.
+    pub fn prepare() -> Option<Self> {
         let installed = Command::new("redis-server").arg("--version").output().is_ok();
         installed.then(|| Self {
             port: super::port::free_port(),
             address: "127.0.0.1".to_owned(),
-            directory: tempfile::tempdir().expect("a directory"),
+            directory: tempfile::tempdir().expect("create directory"),
             server: None,
         })
     }
@@ -32,7 +33,7 @@ impl Redis {
         format!("redis://{}:{}", self.address, self.port)
     }
 
-    /// Starts it, empty, and waits until it answers.
+    /// Starts an empty server and waits until it responds.
     pub fn start(&mut self) {
         let mut command = Command::new("redis-server");
         let port = self.port.to_string();
@@ -40,13 +41,13 @@ impl Redis {
         command.args(["--save", "", "--appendonly", "no", "--dir"]);
         command.arg(self.directory.path());
         self.server = Some(Process::start(&mut command));
-        until("redis answers", secs(20), || match self.ask("PING").as_deref() {
+        wait_until("redis responds", secs(20), || match self.send("PING").as_deref() {
             Some("+PONG\r\n") => Ok(()),
             other => Err(format!("{other:?}")),
         });
     }
 
-    /// Starts it with TLS alone, the certificates of a directory, and a password.
+    /// Starts a TLS-only server with the given certificate directory and password.
     pub fn start_tls(&mut self, certificates: &std::path::Path, password: &str) {
         let mut command = Command::new("redis-server");
         let port = self.port.to_string();
@@ -62,26 +63,27 @@ impl Redis {
             command.arg(option).arg(certificates.join(file));
         }
         let mut server = Process::start(&mut command);
-        server.hears("Ready to accept connections", secs(20));
+        server.wait_for_output("Ready to accept connections", secs(20));
         self.server = Some(server);
     }
 
     pub fn kill(&mut self) {
-        self.server.take().expect("it runs").kill();
+        self.server.take().expect("redis is not running").kill();
     }
 
-    /// A command without spaces in its words, and the answer's text; none: it did not answer.
-    pub fn ask(&self, command: &str) -> Option<String> {
+    /// Sends an inline command, whose arguments cannot contain spaces. Returns the raw reply, or
+    /// `None` if there is none.
+    pub fn send(&self, command: &str) -> Option<String> {
         let mut stream = TcpStream::connect((self.address.as_str(), self.port)).ok()?;
         stream.set_read_timeout(Some(Duration::from_secs(2))).ok()?;
         stream.write_all(format!("{command}\r\n").as_bytes()).ok()?;
-        let mut answer = [0; 4096];
-        let length = stream.read(&mut answer).ok()?;
-        Some(String::from_utf8_lossy(&answer[..length]).into_owned())
+        let mut reply = [0; 4096];
+        let length = stream.read(&mut reply).ok()?;
+        Some(String::from_utf8_lossy(&reply[..length]).into_owned())
     }
 
-    /// A command that must be answered with OK.
-    pub fn done(&self, command: &str) {
-        assert_eq!(self.ask(command).as_deref(), Some("+OK\r\n"), "{command}");
+    /// Sends a command that must return `OK`.
+    pub fn send_ok(&self, command: &str) {
+        assert_eq!(self.send(command).as_deref(), Some("+OK\r\n"), "{command}");
     }
 }

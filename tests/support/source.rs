@@ -1,19 +1,19 @@
-//! Real repositories to import, and looks at copies, with git alone.
+//! Creates source repositories and inspects replicas using only Git.
 
 use std::fmt::Write as _;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-/// Runs git and returns what it wrote; fails the test with git's words.
+/// Runs Git and returns its stdout. Panics with its stderr on failure.
 pub fn git(repository: &Path, arguments: &[&str]) -> String {
-    let output = git_command(repository, arguments).output().expect("git runs");
+    let output = git_command(repository, arguments).output().expect("run git");
     assert!(output.status.success(), "git {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
     String::from_utf8(output.stdout).expect("text").trim_end().to_owned()
 }
 
-/// Whether git ends well.
-pub fn git_passes(repository: &Path, arguments: &[&str]) -> bool {
+/// Whether the Git command succeeds.
+pub fn git_succeeds(repository: &Path, arguments: &[&str]) -> bool {
     git_command(repository, arguments).output().is_ok_and(|output| output.status.success())
 }
 
@@ -30,13 +30,14 @@ fn git_command(repository: &Path, arguments: &[&str]) -> Command {
     command
 }
 
-/// A repository with `commits` commits, as many tags, packed, one symbolic reference beside HEAD.
+/// Creates a packed repository with `commits` commits, a tag for each, and one symbolic ref besides
+/// HEAD.
 pub fn small(parent: &Path, name: &str, commits: usize) -> PathBuf {
     let path = parent.join(name);
-    std::fs::create_dir_all(&path).expect("a directory");
+    std::fs::create_dir_all(&path).expect("create directory");
     git(&path, &["init", "-q", "-b", "main"]);
     for n in 0..commits {
-        std::fs::write(path.join("file"), format!("{name} {n}\n")).expect("a file");
+        std::fs::write(path.join("file"), format!("{name} {n}\n")).expect("write file");
         git(&path, &["add", "file"]);
         git(&path, &["commit", "-q", "-m", &format!("{name} {n}")]);
         git(&path, &["tag", &format!("v{n}")]);
@@ -47,10 +48,10 @@ pub fn small(parent: &Path, name: &str, commits: usize) -> PathBuf {
     path
 }
 
-/// A repository with one commit of `bytes` bytes that do not compress.
+/// Creates a repository with one commit containing `bytes` incompressible bytes.
 pub fn heavy(parent: &Path, name: &str, bytes: usize) -> PathBuf {
     let path = parent.join(name);
-    std::fs::create_dir_all(&path).expect("a directory");
+    std::fs::create_dir_all(&path).expect("create directory");
     git(&path, &["init", "-q", "-b", "main"]);
     let mut noise = vec![0; bytes];
     let mut state = 0x9e37_79b9_7f4a_7c15_u64;
@@ -61,16 +62,16 @@ pub fn heavy(parent: &Path, name: &str, bytes: usize) -> PathBuf {
         let length = chunk.len();
         chunk.copy_from_slice(&state.to_le_bytes()[..length]);
     }
-    std::fs::write(path.join("noise"), noise).expect("a file");
+    std::fs::write(path.join("noise"), noise).expect("write file");
     git(&path, &["add", "noise"]);
     git(&path, &["commit", "-q", "-m", "noise"]);
     path
 }
 
-/// A bare repository with `count` references on one commit.
+/// Creates a bare repository with `count` refs pointing to one commit.
 pub fn many_references(parent: &Path, name: &str, count: usize) -> PathBuf {
     let path = parent.join(name);
-    std::fs::create_dir_all(&path).expect("a directory");
+    std::fs::create_dir_all(&path).expect("create directory");
     git(&path, &["init", "-q", "--bare", "-b", "main"]);
     let tree = git(&path, &["hash-object", "-t", "tree", "-w", "/dev/null"]);
     let commit = git(&path, &["commit-tree", "-m", "root", &tree]);
@@ -81,22 +82,23 @@ pub fn many_references(parent: &Path, name: &str, count: usize) -> PathBuf {
     let mut child = git_command(&path, &["-c", "core.fsync=none", "update-ref", "--stdin"])
         .stdin(Stdio::piped())
         .spawn()
-        .expect("git runs");
-    child.stdin.take().expect("a pipe").write_all(commands.as_bytes()).expect("git reads");
-    assert!(child.wait().expect("git ends").success());
+        .expect("run git");
+    child.stdin.take().expect("take stdin").write_all(commands.as_bytes()).expect("write to git");
+    assert!(child.wait().expect("wait for git").success());
     path
 }
 
-/// HEAD and all references, symbolic ones as such: what must be the same in every copy.
+/// Lists HEAD and all refs, including symbolic targets. The result must be identical for all
+/// replicas.
 pub fn references(repository: &Path) -> String {
     try_references(repository)
-        .unwrap_or_else(|| panic!("the references of {} can be read", repository.display()))
+        .unwrap_or_else(|| panic!("failed to read the refs of {}", repository.display()))
 }
 
-/// The same; none while git cannot read them.
+/// Like [`references`], but returns `None` if Git cannot read the refs.
 pub fn try_references(repository: &Path) -> Option<String> {
     let read = |arguments: &[&str]| {
-        let output = git_command(repository, arguments).output().expect("git runs");
+        let output = git_command(repository, arguments).output().expect("run git");
         output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim_end().to_owned())
     };
     let head = read(&["symbolic-ref", "-q", "HEAD"]).or_else(|| read(&["rev-parse", "HEAD"]))?;

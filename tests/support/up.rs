@@ -1,98 +1,98 @@
-//! `trued up` below a temporary directory, and commands against it.
+//! Runs `trued up` in a temporary directory and runs commands against it.
 
 use super::process::{Process, trued};
-use super::{secs, until_or_tell};
+use super::{secs, wait_until_with_diagnostics};
 use serde_json::Value;
 use std::path::{Path, PathBuf};
 use std::process::Output;
 
-/// One fleet on this machine.
-pub struct Up {
-    /// Where sources and data live; removed at the end.
+/// A local fleet run by `trued up`.
+pub struct LocalFleet {
+    /// Contains the source repositories and data; deleted on drop.
     pub directory: tempfile::TempDir,
     process: Option<Process>,
     arguments: Vec<String>,
 }
 
-impl Up {
-    /// Starts it with a schedule of five seconds and waits until it is ready.
+impl LocalFleet {
+    /// Starts the fleet with a five-second goal schedule and waits until it is ready.
     pub fn start(arguments: &[&str]) -> Self {
         let mut up = Self::idle(arguments);
-        up.again();
+        up.launch();
         up
     }
 
-    /// Everything in place, nothing started.
+    /// Prepares the directory without starting the fleet.
     pub fn idle(arguments: &[&str]) -> Self {
-        let arguments = arguments.iter().map(|one| (*one).to_owned()).collect();
-        Self { directory: tempfile::tempdir().expect("a directory"), process: None, arguments }
+        let arguments = arguments.iter().map(|item| (*item).to_owned()).collect();
+        Self { directory: tempfile::tempdir().expect("create directory"), process: None, arguments }
     }
 
-    /// Starts it (again).
-    pub fn again(&mut self) {
+    /// Starts or restarts the fleet.
+    pub fn launch(&mut self) {
         let mut command = trued();
         command.args(["up", "--listen", "127.0.0.1:0", "--data"]).arg(self.data()).args(&self.arguments);
         if !self.arguments.iter().any(|argument| argument == "--schedule") {
             command.args(["--schedule", "*/5 * * * * *"]);
         }
         let mut process = Process::start(&mut command);
-        process.is_ready(secs(60));
+        process.wait_until_ready(secs(60));
         self.process = Some(process);
     }
 
-    /// The process of `up` itself.
+    /// Returns the `trued up` process.
     pub fn process(&mut self) -> &mut Process {
-        self.process.as_mut().expect("it was started")
+        self.process.as_mut().expect("the fleet was not started")
     }
 
     pub fn data(&self) -> PathBuf {
         self.directory.path().join("data")
     }
 
-    /// All metrics, as text.
+    /// Returns the `/metrics` response.
     pub fn metrics(&self) -> String {
         self.get("/metrics")
     }
 
-    /// What it answers at this path: head and body, as they come.
+    /// Sends a GET request and returns the raw headers and body.
     pub fn get(&self, path: &str) -> String {
         use std::io::{Read as _, Write as _};
-        let file = std::fs::read_to_string(self.data().join("up.json")).expect("it runs");
+        let file = std::fs::read_to_string(self.data().join("up.json")).expect("read up.json");
         let up: Value = serde_json::from_str(&file).expect("JSON");
-        let address = up["url"].as_str().expect("an address").trim_start_matches("http://").to_owned();
-        let mut stream = std::net::TcpStream::connect(&address).expect("it listens");
+        let address = up["url"].as_str().expect("missing url in up.json").trim_start_matches("http://").to_owned();
+        let mut stream = std::net::TcpStream::connect(&address).expect("connect to the API");
         write!(stream, "GET {path} HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n").expect("sent");
         let mut text = String::new();
-        stream.read_to_string(&mut text).expect("an answer");
+        stream.read_to_string(&mut text).expect("read response");
         text
     }
 
-    /// A place for sources.
+    /// Returns a directory for source repositories.
     pub fn sources(&self) -> PathBuf {
         let path = self.directory.path().join("sources");
-        std::fs::create_dir_all(&path).expect("a directory");
+        std::fs::create_dir_all(&path).expect("create directory");
         path
     }
 
-    /// Runs a command against it.
+    /// Runs a command against the fleet.
     pub fn run(&self, arguments: &[&str]) -> Output {
-        trued().arg("--data").arg(self.data()).args(arguments).output().expect("the program runs")
+        trued().arg("--data").arg(self.data()).args(arguments).output().expect("run trued")
     }
 
     /// Runs a command that must succeed.
-    pub fn done(&self, arguments: &[&str]) -> String {
+    pub fn run_ok(&self, arguments: &[&str]) -> String {
         let output = self.run(arguments);
         let err = String::from_utf8_lossy(&output.stderr);
-        let up = self.said();
+        let up = self.logs();
         assert!(
             output.status.success(),
-            "trued {arguments:?}: {:?}\n{err}\n--- up said\n{up}",
+            "trued {arguments:?}: {:?}\n{err}\n--- trued up output\n{up}",
             output.status
         );
         String::from_utf8(output.stdout).expect("text")
     }
 
-    /// Runs a command and reads its JSON, whatever its exit code.
+    /// Runs a command and parses its JSON output, ignoring the exit code.
     pub fn json(&self, arguments: &[&str]) -> Value {
         let mut all = arguments.to_vec();
         all.extend(["-o", "json"]);
@@ -106,46 +106,47 @@ impl Up {
         })
     }
 
-    /// Everything that `up` said so far.
-    pub fn said(&self) -> String {
-        self.process.as_ref().map(Process::said).unwrap_or_default()
+    /// Returns all output of `trued up` so far.
+    pub fn logs(&self) -> String {
+        self.process.as_ref().map(Process::logs).unwrap_or_default()
     }
 
-    /// What a person would look at when a goal stays unmet: the backlog, its attempts, what was said.
-    fn story(&self) -> String {
+    /// Returns the backlog, attempts and logs, for debugging an unmet goal.
+    fn diagnostics(&self) -> String {
         let backlog = self.json(&["backlog"]);
         let attempts = self.json(&["attempts"]);
-        let said = self.said();
-        format!("--- backlog {backlog:#}\n--- attempts {attempts:#}\n--- up said\n{said}")
+        let logs = self.logs();
+        format!("--- backlog {backlog:#}\n--- attempts {attempts:#}\n--- trued up output\n{logs}")
     }
 
-    /// The copies of a repository.
-    pub fn copies(&self, name: &str) -> Vec<Copy> {
-        copies(&self.json(&["repo", "show", name]))
+    /// Returns a repository's replicas.
+    pub fn replicas(&self, name: &str) -> Vec<ReplicaInfo> {
+        replicas(&self.json(&["repo", "show", name]))
     }
 
-    /// Waits until every goal is met by an evaluation that began after now, and says how long it took.
-    pub fn met(&self, within: u64) -> std::time::Duration {
-        let began = std::time::Instant::now();
-        let asked = trued::clock::now();
-        let seen = || goals_met_since(&self.json(&["status"]), asked);
-        until_or_tell("every goal is met", secs(within), seen, || self.story());
-        began.elapsed()
+    /// Waits until every goal is met by an evaluation that started after this call. Returns the
+    /// elapsed time.
+    pub fn wait_until_goals_met(&self, timeout_secs: u64) -> std::time::Duration {
+        let started = std::time::Instant::now();
+        let since = trued::clock::now();
+        let check = || goals_met_since(&self.json(&["status"]), since);
+        wait_until_with_diagnostics("every goal is met", secs(timeout_secs), check, || self.diagnostics());
+        started.elapsed()
     }
 }
 
-/// Whether each goal is met by an evaluation that began after a moment.
-pub fn goals_met_since(status: &Value, moment: i64) -> Result<(), String> {
+/// Checks that every goal was met by an evaluation that started after the given timestamp.
+pub fn goals_met_since(status: &Value, timestamp: i64) -> Result<(), String> {
     let goals = status["goals"].as_array().expect("goals");
     assert!(!goals.is_empty(), "no goal is listed");
     let met =
-        |goal: &Value| goal["state"] == "met" && goal["evaluated_at"].as_i64().is_some_and(|at| at > moment);
+        |goal: &Value| goal["state"] == "met" && goal["evaluated_at"].as_i64().is_some_and(|at| at > timestamp);
     if goals.iter().all(met) { Ok(()) } else { Err(format!("{status:#}")) }
 }
 
-/// One copy as `repo show` tells it.
+/// A replica as reported by `repo show`.
 #[derive(Debug, Clone)]
-pub struct Copy {
+pub struct ReplicaInfo {
     pub fileserver: String,
     pub rack: String,
     pub path: PathBuf,
@@ -153,41 +154,42 @@ pub struct Copy {
     pub in_sync: bool,
 }
 
-/// The copies in the JSON of `repo show`.
-pub fn copies(shown: &Value) -> Vec<Copy> {
+/// Parses the replicas from the JSON output of `repo show`.
+pub fn replicas(shown: &Value) -> Vec<ReplicaInfo> {
     let text = |value: &Value| value.as_str().map(ToOwned::to_owned);
-    let copy = |one: &Value| Copy {
-        fileserver: text(&one["fileserver"]).expect("a fileserver"),
-        rack: text(&one["rack"]).expect("a rack"),
-        path: PathBuf::from(text(&one["path"]).expect("a path")),
-        state: text(&one["state"]).expect("a state"),
-        in_sync: one["in_sync"].as_bool().expect("in_sync"),
+    let replica = |item: &Value| ReplicaInfo {
+        fileserver: text(&item["fileserver"]).expect("missing fileserver"),
+        rack: text(&item["rack"]).expect("missing rack"),
+        path: PathBuf::from(text(&item["path"]).expect("missing path")),
+        state: text(&item["state"]).expect("missing state"),
+        in_sync: item["in_sync"].as_bool().expect("in_sync"),
     };
-    shown["replicas"].as_array().expect("replicas").iter().map(copy).collect()
+    shown["replicas"].as_array().expect("replicas").iter().map(replica).collect()
 }
 
-/// Whether all copies are live, in sync, readable, and have the source's references.
-pub fn are_whole(copies: &[Copy], source: &Path) -> Result<(), String> {
-    for copy in copies {
-        let good = copy.state == "live"
-            && copy.in_sync
-            && super::source::git_passes(&copy.path, &["fsck", "--connectivity-only"])
-            && super::source::try_references(&copy.path) == super::source::try_references(source);
-        if !good {
-            return Err(format!("{copy:?}"));
+/// Checks that all replicas are live, in sync and readable, and have the source's refs.
+pub fn check_healthy(replicas: &[ReplicaInfo], source: &Path) -> Result<(), String> {
+    for replica in replicas {
+        let healthy = replica.state == "live"
+            && replica.in_sync
+            && super::source::git_succeeds(&replica.path, &["fsck", "--connectivity-only"])
+            && super::source::try_references(&replica.path) == super::source::try_references(source);
+        if !healthy {
+            return Err(format!("{replica:?}"));
         }
     }
     Ok(())
 }
 
-/// All copies are live, in sync, in different racks, pass a connectivity check, and have the source's references.
-pub fn assert_whole(copies: &[Copy], source: &Path, wanted: usize) {
-    assert_eq!(copies.len(), wanted, "{copies:#?}");
-    let racks: std::collections::BTreeSet<_> = copies.iter().map(|copy| &copy.rack).collect();
-    assert_eq!(racks.len(), wanted, "racks: {copies:#?}");
-    for copy in copies {
-        assert!(copy.state == "live" && copy.in_sync, "{copy:?}");
-        assert!(super::source::git_passes(&copy.path, &["fsck", "--connectivity-only"]), "{copy:?}");
-        assert_eq!(super::source::references(&copy.path), super::source::references(source), "{copy:?}");
+/// Asserts that all replicas are live, in sync and in different racks, pass a connectivity check,
+/// and have the source's refs.
+pub fn assert_healthy(replicas: &[ReplicaInfo], source: &Path, replication_factor: usize) {
+    assert_eq!(replicas.len(), replication_factor, "{replicas:#?}");
+    let racks: std::collections::BTreeSet<_> = replicas.iter().map(|replica| &replica.rack).collect();
+    assert_eq!(racks.len(), replication_factor, "racks: {replicas:#?}");
+    for replica in replicas {
+        assert!(replica.state == "live" && replica.in_sync, "{replica:?}");
+        assert!(super::source::git_succeeds(&replica.path, &["fsck", "--connectivity-only"]), "{replica:?}");
+        assert_eq!(super::source::references(&replica.path), super::source::references(source), "{replica:?}");
     }
 }

@@ -194,7 +194,8 @@ pub fn calls_with_text(text: &str, call: &str) -> Vec<(usize, String)> {
     found
 }
 
-/// Whether there is a test of this name that runs without being asked for: nobody asks. It takes what [`code`] leaves.
+/// Whether there is a test of this name that runs without being asked for: nobody asks. It takes
+/// what [`code`] leaves.
 pub fn is_run(code: &str, name: &str) -> bool {
     code.match_indices(&format!("fn {name}(")).any(|(at, head)| {
         let above = code[..at].rsplit([';', '{', '}']).next().unwrap_or_default();

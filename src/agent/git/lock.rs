@@ -1,17 +1,17 @@
-//! Lock files that a git inherits: taken as long as it, or anything that it started, lives.
+//! Lock files inherited by git, which stay locked while git or any of its children is alive.
 //!
-//! `flock` belongs to the open file, not to the process. Each git gets an open file of its own with a shared lock on
-//! it; whoever writes holds a shared one too, after having had it whole for a moment. So an agent that was restarted
-//! cannot have it whole before the gits of its predecessor have ended.
+//! An `flock` belongs to the open file, not the process. Each git process gets its own open file
+//! with a shared lock. A writer also holds a shared lock, after briefly taking it exclusively. A
+//! restarted agent therefore cannot write until its predecessor's git processes have exited.
 
 use rustix::fs::FlockOperation;
 use std::fs::File;
 use std::os::fd::OwnedFd;
 use std::path::Path;
 
-/// A descriptor for a git to inherit, with a shared lock on the file. Fails where somebody holds it whole: then the
-/// caller, who must hold a share of it, does not.
-pub(super) fn share(path: &Path) -> std::io::Result<OwnedFd> {
+/// Returns a descriptor with a shared lock on the file, for git to inherit. Fails if the file is
+/// locked exclusively, which means that the caller does not hold the shared lock that it should.
+pub(super) fn open_shared(path: &Path) -> std::io::Result<OwnedFd> {
     if let Some(directory) = path.parent() {
         std::fs::create_dir_all(directory)?;
     }

@@ -1,6 +1,6 @@
-//! A git that runs: its pipes, its end, and who buries it when its owner goes away.
+//! A running git process: its pipes, exit status and cleanup on drop.
 
-use super::{GitError, Pace, Shared, toil};
+use super::{GitError, GitThrottle, GitState, cpu_time};
 use rustix::process::{Pid, Signal, kill_process_group, test_kill_process_group};
 use std::future::Future;
 use std::os::unix::process::ExitStatusExt as _;
@@ -13,108 +13,111 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How long a git may take to end by itself after it was asked to.
-const PATIENCE: Duration = Duration::from_secs(2);
-/// How much of git's own words is kept.
-const WORDS: usize = 16 * 1024;
-/// How much of that lines may take that matter little.
-const NOISE: usize = WORDS / 4;
-/// How much output [`RunningGit::finish`] keeps when nobody took the pipe.
-const REST: usize = 1024 * 1024;
+/// Time between SIGTERM and SIGKILL.
+const TERM_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Maximum bytes of stderr to keep.
+const MAX_STDERR: usize = 16 * 1024;
+/// Portion of the stderr buffer that unimportant lines may fill.
+const MAX_STDERR_NOISE: usize = MAX_STDERR / 4;
+/// Maximum bytes of stdout that [`RunningGit::finish`] keeps if the caller did not take the pipe.
+const MAX_UNREAD_STDOUT: usize = 1024 * 1024;
 
-/// What git says where memory or descriptors are short.
-const LACKING: [&str; 4] =
+/// Git messages that indicate a lack of memory or file descriptors.
+const RESOURCE_ERRORS: [&str; 4] =
     ["out of memory", "Out of memory", "Cannot allocate memory", "Too many open files"];
-/// What it says of a full disk.
-const FULL: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
+/// Git messages that indicate a full disk.
+const DISK_FULL_ERRORS: [&str; 2] = ["No space left on device", "Disk quota exceeded"];
 
-/// What a git that ended left behind.
+/// The exit status and output of a git process.
 #[derive(Debug)]
 pub struct GitOutput {
-    /// Its exit code; none: a signal.
+    /// Exit code, or `None` if terminated by a signal.
     pub code: Option<i32>,
-    /// The signal that ended it, if one did.
+    /// The terminating signal, if any.
     pub signal: Option<i32>,
-    /// What it wrote, up to the bound.
+    /// Standard output, up to the size limit.
     pub stdout: Vec<u8>,
-    /// Its own words, up to 16 KiB.
+    /// Standard error, up to 16 KiB.
     pub stderr: String,
 }
 
 impl GitOutput {
-    /// Whether it ended with 0.
+    /// Whether the exit code was 0.
     #[must_use]
     pub fn ok(&self) -> bool {
         self.code == Some(0)
     }
 
-    /// Whether somebody ended it, as a machine does that has no memory left: that says nothing of what it read.
+    /// Whether the process was killed externally, for example by the OOM killer. This says nothing
+    /// about the repository.
     #[must_use]
     pub fn was_killed(&self) -> bool {
         let signals = [Signal::KILL, Signal::TERM, Signal::INT, Signal::HUP];
         signals.iter().any(|signal| self.signal == Some(signal.as_raw()))
     }
 
-    /// Whether it ended for what this machine lacked, memory or descriptors: that says nothing of what it read either.
+    /// Whether the process was killed or ran out of memory or file descriptors. This says nothing
+    /// about the repository.
     #[must_use]
-    pub fn was_starved(&self) -> bool {
-        self.was_killed() || self.tells_of(&LACKING)
+    pub fn ran_out_of_resources(&self) -> bool {
+        self.was_killed() || self.stderr_contains_any(&RESOURCE_ERRORS)
     }
 
-    /// Whether the disk here is full.
+    /// Whether git reported that the local disk is full.
     #[must_use]
-    pub fn met_a_full_disk(&self) -> bool {
-        self.tells_of(&FULL)
+    pub fn hit_disk_full(&self) -> bool {
+        self.stderr_contains_any(&DISK_FULL_ERRORS)
     }
 
-    /// Searches the local git's messages. Lines relayed from the remote end share the pipe and are ignored.
-    fn tells_of(&self, words: &[&str]) -> bool {
-        let is_far = |line: &str| line.starts_with("remote: ") || line.contains("remote error: ");
-        // Progress of the far side ends with a carriage return.
-        let mut lines = self.stderr.split(['\n', '\r']).filter(|line| !is_far(line));
-        lines.any(|line| words.iter().any(|one| line.contains(one)))
+    /// Searches the local git's messages. Lines relayed from the remote end share the pipe and are
+    /// ignored.
+    fn stderr_contains_any(&self, patterns: &[&str]) -> bool {
+        let is_remote = |line: &str| line.starts_with("remote: ") || line.contains("remote error: ");
+        // Remote progress lines end with a carriage return.
+        let mut lines = self.stderr.split(['\n', '\r']).filter(|line| !is_remote(line));
+        lines.any(|line| patterns.iter().any(|pattern| line.contains(pattern)))
     }
 
-    /// Whether the disk did not give what it read: git maps packs into its memory, and a page of them that cannot be
-    /// read is a signal and no error.
+    /// Whether git hit a disk read error. Git memory-maps packs, so an unreadable page raises
+    /// SIGBUS instead of an error.
     #[must_use]
-    pub fn met_a_sick_disk(&self) -> bool {
+    pub fn hit_read_error(&self) -> bool {
         self.signal == Some(Signal::BUS.as_raw())
     }
 
-    /// Git's own words, or what its exit said where it had none.
+    /// Returns stderr, or a description of the exit status if stderr is empty.
     #[must_use]
-    pub fn words(&self) -> String {
+    pub fn error_message(&self) -> String {
         match (self.stderr.trim(), self.code) {
-            ("", Some(code)) => format!("git ended with exit code {code} and no word"),
-            ("", None) => "git was ended by a signal".to_owned(),
-            (words, _) => words.to_owned(),
+            ("", Some(code)) => format!("git exited with code {code} and no message"),
+            ("", None) => "git was terminated by a signal".to_owned(),
+            (error_message, _) => error_message.to_owned(),
         }
     }
 }
 
-/// A git that runs with pipes; its whole group is ended when this is dropped.
+/// A running git process with pipes. Dropping it terminates the whole process group.
 #[derive(Debug)]
 pub struct RunningGit {
-    /// To write to.
+    /// Pipe to standard input.
     pub stdin: Option<ChildStdin>,
-    /// To read from.
+    /// Pipe from standard output.
     pub stdout: Option<ChildStdout>,
-    life: Option<Life>,
+    git_process: Option<GitProcess>,
 }
 
-/// The process itself, and what is kept of it.
+/// The child process and its bookkeeping.
 #[derive(Debug)]
-struct Life {
+struct GitProcess {
     child: Child,
     group: Option<Pid>,
-    words: oneshot::Receiver<Vec<u8>>,
-    shared: Arc<Shared>,
-    /// Lasts as long as it.
+    stderr: oneshot::Receiver<Vec<u8>>,
+    shared: Arc<GitState>,
+    /// Stays open for the lifetime of the process.
     span: tracing::Span,
 }
 
-impl Drop for Life {
+impl Drop for GitProcess {
     fn drop(&mut self) {
         self.shared.running.fetch_sub(1, Ordering::Relaxed);
     }
@@ -123,7 +126,7 @@ impl Drop for Life {
 impl RunningGit {
     pub(super) fn start(
         mut process: Command,
-        shared: &Arc<Shared>,
+        shared: &Arc<GitState>,
         span: tracing::Span,
         is_noise: fn(&str) -> bool,
     ) -> Result<Self, GitError> {
@@ -131,165 +134,170 @@ impl RunningGit {
         let group = child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?));
         shared.running.fetch_add(1, Ordering::Relaxed);
         let (stdin, stdout, stderr) = (child.stdin.take(), child.stdout.take(), child.stderr.take());
-        let (tell, words) = oneshot::channel();
+        let (sender, stderr_receiver) = oneshot::channel();
         shared.reaper.spawn(async move {
-            let _ = tell.send(keep_words(stderr, is_noise).await);
+            let _ = sender.send(capture_stderr(stderr, is_noise).await);
         });
-        let life = Life { child, group, words, shared: Arc::clone(shared), span };
-        Ok(Self { stdin, stdout, life: Some(life) })
+        let git_process = GitProcess { child, group, stderr: stderr_receiver, shared: Arc::clone(shared), span };
+        Ok(Self { stdin, stdout, git_process: Some(git_process) })
     }
 
-    /// Waits for its end; its standard input is closed first. Output that nobody took is read and kept, up to 1 MiB.
+    /// Closes stdin and waits for the process to exit. Collects up to 1 MiB of stdout if the caller
+    /// did not take the pipe.
     ///
     /// # Errors
-    /// As [`GitError`].
-    pub async fn finish(self, within: Duration, cancel: &CancellationToken) -> Result<GitOutput, GitError> {
-        self.converse(&[], REST, within, cancel).await
+    /// See [`GitError`].
+    pub async fn finish(self, timeout: Duration, cancel: &CancellationToken) -> Result<GitOutput, GitError> {
+        self.communicate(&[], MAX_UNREAD_STDOUT, timeout, cancel).await
     }
 
-    /// Runs to the end: `input` on its standard input, at most `most` bytes of output.
+    /// Writes `input` to stdin, collects stdout up to the size limit and waits for the process to
+    /// exit.
     ///
     /// # Errors
-    /// As [`GitError`].
-    pub async fn converse(
+    /// See [`GitError`].
+    pub async fn communicate(
         mut self,
         input: &[u8],
-        most: usize,
-        within: Duration,
+        max_output: usize,
+        timeout: Duration,
         cancel: &CancellationToken,
     ) -> Result<GitOutput, GitError> {
-        let until = Instant::now() + within;
+        let deadline = Instant::now() + timeout;
         let (stdin, stdout) = (self.stdin.take(), self.stdout.take());
-        let talk = async {
+        let exchange = async {
             let feed = async {
                 feed(stdin, input).await;
                 Ok(())
             };
-            tokio::try_join!(feed, gather(stdout, most)).map(|((), output)| output)
+            tokio::try_join!(feed, read_stdout(stdout, max_output)).map(|((), output)| output)
         };
-        let output = match bounded(until, cancel, talk).await {
+        let output = match with_deadline(deadline, cancel, exchange).await {
             Ok(output) => output,
-            Err(error) => return Err(self.give_up(error).await),
+            Err(error) => return Err(self.abort(error).await),
         };
-        // Its life stays here until it is over: dropped before that, it is ended.
-        let Some(life) = &mut self.life else {
-            return Err(GitError::Io(std::io::Error::other("its end was already awaited")));
+        // Leave the process in `self` until it exits, so that dropping this future terminates it.
+        let Some(git_process) = &mut self.git_process else {
+            return Err(GitError::Io(std::io::Error::other("the process was already awaited")));
         };
-        let waited = bounded(until, cancel, async { life.child.wait().await.map_err(GitError::Io) }).await;
+        let waited = with_deadline(deadline, cancel, async { git_process.child.wait().await.map_err(GitError::Io) }).await;
         let status = match waited {
             Ok(status) => status,
-            Err(error) => return Err(self.give_up(error).await),
+            Err(error) => return Err(self.abort(error).await),
         };
-        life.span.record("exit", status.code());
-        let stderr = match self.life.take() {
-            Some(life) => life.words().await,
+        git_process.span.record("exit", status.code());
+        let stderr = match self.git_process.take() {
+            Some(git_process) => git_process.stderr_text().await,
             None => String::new(),
         };
         Ok(GitOutput { code: status.code(), signal: status.signal(), stdout: output, stderr })
     }
 
-    /// Like [`RunningGit::finish`], at a pace: it works for a while and rests for longer. `input` comes on its standard
-    /// input, `told` hears how long it has worked.
+    /// Like [`RunningGit::finish`], but throttled and with `input` on stdin. Reports the running
+    /// time to the callback.
     ///
     /// # Errors
-    /// As [`GitError`].
-    pub async fn finish_at(
+    /// See [`GitError`].
+    pub async fn finish_throttled(
         self,
         input: &[u8],
-        pace: Pace,
-        within: Duration,
+        throttle: GitThrottle,
+        timeout: Duration,
         cancel: &CancellationToken,
-        told: impl Fn(&str, Duration),
+        on_progress: impl Fn(&str, Duration),
     ) -> Result<GitOutput, GitError> {
-        let group = self.life.as_ref().and_then(|life| life.group);
+        let group = self.git_process.as_ref().and_then(|git_process| git_process.group);
         let signal = move |signal| {
             if let Some(group) = group {
                 let _ = kill_process_group(group, signal);
             }
         };
         tokio::select! {
-            // In this order: once it has ended, its number may be another's.
+            // Poll for exit first: afterwards the process ID may be reused.
             biased;
-            ended = self.converse(input, REST, within, cancel) => ended,
-            () = pace.keep(signal, told) => Err(GitError::Cancelled),
+            result = self.communicate(input, MAX_UNREAD_STDOUT, timeout, cancel) => result,
+            () = throttle.run(signal, on_progress) => Err(GitError::Cancelled),
         }
     }
 
-    /// Like [`RunningGit::finish`], with `input` on its standard input and at most `most` bytes of output. `told` hears
-    /// every second how long it has computed, with all that it started: of one that hangs it hears the same again.
+    /// Like [`RunningGit::finish`], with `input` on stdin and a size limit on stdout. Every second,
+    /// reports the CPU time of the process and its children to the callback. The value stays
+    /// constant if git hangs.
     ///
     /// # Errors
-    /// As [`GitError`].
-    pub async fn finish_telling(
+    /// See [`GitError`].
+    pub async fn finish_with_progress(
         self,
         input: &[u8],
-        most: usize,
-        within: Duration,
+        max_output: usize,
+        timeout: Duration,
         cancel: &CancellationToken,
-        told: &(dyn Fn(Duration) + Send + Sync),
+        on_progress: &(dyn Fn(Duration) + Send + Sync),
     ) -> Result<GitOutput, GitError> {
-        let Some(process) = self.life.as_ref().and_then(|life| life.group) else {
-            return self.converse(input, most, within, cancel).await;
+        let Some(process) = self.git_process.as_ref().and_then(|git_process| git_process.group) else {
+            return self.communicate(input, max_output, timeout, cancel).await;
         };
         tokio::select! {
-            // In this order: once it has ended, its number may be another's.
+            // Poll for exit first: afterwards the process ID may be reused.
             biased;
-            ended = self.converse(input, most, within, cancel) => ended,
-            () = toil::tell(process, told) => Err(GitError::Cancelled),
+            result = self.communicate(input, max_output, timeout, cancel) => result,
+            () = cpu_time::report_periodically(process, on_progress) => Err(GitError::Cancelled),
         }
     }
 
-    /// Ends it and everything it started, and waits until they are gone. They go also where nobody waits to the end.
-    pub async fn end(mut self) {
+    /// Terminates the process group and waits for it to exit. Termination continues if this future
+    /// is dropped.
+    pub async fn terminate(mut self) {
         self.stdin = None;
         self.stdout = None;
-        if let Some(life) = self.life.take() {
-            let reaper = life.shared.reaper.clone();
-            let _ = reaper.spawn(life.end()).await;
+        if let Some(git_process) = self.git_process.take() {
+            let reaper = git_process.shared.reaper.clone();
+            let _ = reaper.spawn(git_process.terminate()).await;
         }
     }
 
-    async fn give_up(self, error: GitError) -> GitError {
-        self.end().await;
+    async fn abort(self, error: GitError) -> GitError {
+        self.terminate().await;
         error
     }
 }
 
 impl Drop for RunningGit {
     fn drop(&mut self) {
-        let Some(life) = self.life.take() else { return };
-        let reaper = life.shared.reaper.clone();
+        let Some(git_process) = self.git_process.take() else { return };
+        let reaper = git_process.shared.reaper.clone();
         match tokio::runtime::Handle::try_current() {
-            Ok(runtime) => drop(reaper.spawn_on(life.end(), &runtime)),
-            // No runtime is left to wait in: at once and without patience.
-            Err(_) => life.signal(Signal::KILL),
+            Ok(runtime) => drop(reaper.spawn_on(git_process.terminate(), &runtime)),
+            // There is no runtime to wait in, so kill immediately.
+            Err(_) => git_process.signal(Signal::KILL),
         }
     }
 }
 
-impl Life {
+impl GitProcess {
     fn signal(&self, signal: Signal) {
         if let Some(group) = self.group {
-            // It fails only when nobody is left to hear it.
+            // This fails only if the process group is already empty.
             let _ = kill_process_group(group, signal);
         }
     }
 
-    async fn end(mut self) {
+    async fn terminate(mut self) {
         self.signal(Signal::TERM);
-        // One that rests hears nothing.
+        // A stopped process does not handle SIGTERM until it is resumed.
         self.signal(Signal::CONT);
-        let ended = tokio::time::timeout(PATIENCE, self.child.wait()).await;
-        // Its children may live on although it is gone itself: the group is told in any case.
+        let result = tokio::time::timeout(TERM_GRACE_PERIOD, self.child.wait()).await;
+        // Children may outlive git itself, so always kill the group.
         self.signal(Signal::KILL);
-        if ended.is_err() {
+        if result.is_err() {
             let _ = self.child.wait().await;
         }
-        self.emptied().await;
+        self.wait_for_group_exit().await;
     }
 
-    /// Waits until nobody is left in the group; for a while only, as one whom nobody buries stays in it for ever.
-    async fn emptied(&self) {
+    /// Waits until the process group is empty. The wait is limited because an unreaped zombie stays
+    /// in the group forever.
+    async fn wait_for_group_exit(&self) {
         let Some(group) = self.group else { return };
         for _ in 0..100 {
             if test_kill_process_group(group).is_err() {
@@ -299,27 +307,27 @@ impl Life {
         }
     }
 
-    async fn words(mut self) -> String {
-        let words = tokio::time::timeout(PATIENCE, &mut self.words).await;
-        let words = words.ok().and_then(Result::ok).unwrap_or_default();
-        String::from_utf8_lossy(&words).into_owned()
+    async fn stderr_text(mut self) -> String {
+        let stderr_text = tokio::time::timeout(TERM_GRACE_PERIOD, &mut self.stderr).await;
+        let stderr_text = stderr_text.ok().and_then(Result::ok).unwrap_or_default();
+        String::from_utf8_lossy(&stderr_text).into_owned()
     }
 }
 
-async fn bounded<T>(
-    until: Instant,
+async fn with_deadline<T>(
+    deadline: Instant,
     cancel: &CancellationToken,
     work: impl Future<Output = Result<T, GitError>>,
 ) -> Result<T, GitError> {
     tokio::select! {
         biased;
         () = cancel.cancelled() => Err(GitError::Cancelled),
-        done = work => done,
-        () = tokio::time::sleep_until(until) => Err(GitError::TimedOut),
+        result = work => result,
+        () = tokio::time::sleep_until(deadline) => Err(GitError::TimedOut),
     }
 }
 
-/// Writes all of it; a git that stops reading early says why by its exit.
+/// Writes all input. Errors are ignored: if git stops reading early, its exit status explains why.
 async fn feed(stdin: Option<ChildStdin>, input: &[u8]) {
     if let Some(mut stdin) = stdin {
         let _ = stdin.write_all(input).await;
@@ -327,29 +335,29 @@ async fn feed(stdin: Option<ChildStdin>, input: &[u8]) {
     }
 }
 
-async fn gather(stdout: Option<ChildStdout>, most: usize) -> Result<Vec<u8>, GitError> {
+async fn read_stdout(stdout: Option<ChildStdout>, max_output: usize) -> Result<Vec<u8>, GitError> {
     let mut output = Vec::new();
     if let Some(stdout) = stdout {
-        let limit = u64::try_from(most).unwrap_or(u64::MAX).saturating_add(1);
+        let limit = u64::try_from(max_output).unwrap_or(u64::MAX).saturating_add(1);
         stdout.take(limit).read_to_end(&mut output).await.map_err(GitError::Io)?;
     }
-    if output.len() > most { Err(GitError::TooMuch(most)) } else { Ok(output) }
+    if output.len() > max_output { Err(GitError::OutputTooLarge(max_output)) } else { Ok(output) }
 }
 
-/// Keeps the first words and reads on to the end, so that a talkative git does not stall. Noise is kept in whole lines:
-/// what follows half a line would pass for a part of it.
-async fn keep_words(stderr: Option<impl AsyncRead + Unpin>, is_noise: fn(&str) -> bool) -> Vec<u8> {
-    let mut words = Vec::new();
-    let Some(stderr) = stderr else { return words };
+/// Keeps the start of stderr and drains the rest so that git does not block. Noise lines are never
+/// truncated, because the next line would then appear to be part of them.
+async fn capture_stderr(stderr: Option<impl AsyncRead + Unpin>, is_noise: fn(&str) -> bool) -> Vec<u8> {
+    let mut captured = Vec::new();
+    let Some(stderr) = stderr else { return captured };
     let (mut stderr, mut line) = (BufReader::new(stderr), Vec::new());
-    while matches!((&mut stderr).take(WORDS as u64).read_until(b'\n', &mut line).await, Ok(1..)) {
+    while matches!((&mut stderr).take(MAX_STDERR as u64).read_until(b'\n', &mut line).await, Ok(1..)) {
         let is_noise = is_noise(String::from_utf8_lossy(&line).trim_end());
-        let most = if is_noise { NOISE } else { WORDS };
-        let room = most.saturating_sub(words.len());
-        if !is_noise || line.len() <= room {
-            words.extend_from_slice(&line[..room.min(line.len())]);
+        let max_output = if is_noise { MAX_STDERR_NOISE } else { MAX_STDERR };
+        let remaining = max_output.saturating_sub(captured.len());
+        if !is_noise || line.len() <= remaining {
+            captured.extend_from_slice(&line[..remaining.min(line.len())]);
         }
         line.clear();
     }
-    words
+    captured
 }

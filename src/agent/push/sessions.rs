@@ -1,11 +1,11 @@
-//! The table of pushes under way: what each one waits for, and what is forgotten.
+//! The table of open push sessions, with their state transitions and expiry.
 
 use super::PushSettings;
-use super::ended::{Ended, Memory};
-use crate::agent::content::Ingested;
+use super::finished::{FinishedPush, FinishedPushes};
+use crate::agent::storage::StagedObjects;
 use crate::model::id::RepositoryId;
-use crate::model::wire::push::{FinishAnswer, IngestAnswer, IngestRequest};
-use crate::model::wire::{Refusal, RefusalCode};
+use crate::model::wire::push::{FinishResponse, IngestResponse, IngestRequest};
+use crate::model::wire::{RpcError, RpcErrorCode};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -15,69 +15,70 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// How often old ones are looked for.
-const EVERY: Duration = Duration::from_secs(30);
-/// How long a pack waits for its turn.
-const TURN: Duration = Duration::from_secs(10);
+/// Interval between checks for expired sessions.
+const EXPIRY_INTERVAL: Duration = Duration::from_secs(30);
+/// How long a pack upload waits for a permit.
+const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// All pushes of this agent.
+/// All push sessions of this agent.
 #[derive(Debug)]
-pub(in crate::agent) struct Pushes {
+pub(in crate::agent) struct PushSessions {
     settings: PushSettings,
     start: i64,
-    numbers: AtomicU64,
-    turns: Arc<Semaphore>,
-    sessions: Mutex<HashMap<String, Session>>,
-    ended: Memory,
+    next_id: AtomicU64,
+    upload_permits: Arc<Semaphore>,
+    sessions: Mutex<HashMap<String, PushSession>>,
+    finished: FinishedPushes,
 }
 
 #[derive(Debug)]
-struct Session {
+struct PushSession {
     id: RepositoryId,
     since: Instant,
-    state: State,
+    state: SessionState,
 }
 
 #[derive(Debug)]
-enum State {
+enum SessionState {
     Announced(Arc<IngestRequest>),
-    /// Its pack comes.
+    /// The pack is being uploaded.
     Receiving(CancellationToken),
-    Ready(Ingested),
-    /// Somebody prepares it; `unwanted`: its verdict came before its vote, so that it does not become ready again.
+    Ready(StagedObjects),
+    /// The push is being prepared. The flag is set if an abort arrived before the vote, so that the
+    /// push does not become ready again.
     Preparing {
-        unwanted: bool,
+        aborted: bool,
     },
     Prepared {
         epoch: i64,
-        orders: mpsc::Sender<Order>,
+        decisions: mpsc::Sender<PushDecision>,
     },
 }
 
-/// A verdict, and whom to tell how it went.
+/// A commit or abort request and the channel for its result.
 #[derive(Debug)]
-pub(in crate::agent) struct Order {
+pub(in crate::agent) struct PushDecision {
     pub(super) commit: bool,
-    pub(super) reply: oneshot::Sender<Result<FinishAnswer, Refusal>>,
+    pub(super) reply: oneshot::Sender<Result<FinishResponse, RpcError>>,
 }
 
-/// What there is to finish.
+/// The target of a finish request.
 #[derive(Debug)]
-pub(in crate::agent) enum Finishing {
-    /// Whom to tell the verdict.
-    Prepared(mpsc::Sender<Order>),
-    /// It was finished before.
-    Ended(Box<FinishAnswer>),
+pub(in crate::agent) enum FinishTarget {
+    /// The push is prepared and awaits a decision on this channel.
+    Prepared(mpsc::Sender<PushDecision>),
+    /// The push has already finished with this response.
+    Finished(Box<FinishResponse>),
 }
 
-impl Pushes {
+impl PushSessions {
     pub(in crate::agent) fn new(settings: PushSettings) -> Arc<Self> {
         Arc::new(Self {
             start: crate::clock::now(),
-            numbers: AtomicU64::new(1),
-            turns: Arc::new(Semaphore::new(settings.at_once)),
+            next_id: AtomicU64::new(1),
+            upload_permits: Arc::new(Semaphore::new(settings.max_concurrent_uploads)),
             sessions: Mutex::default(),
-            ended: Memory::default(),
+            finished: FinishedPushes::default(),
             settings,
         })
     }
@@ -86,72 +87,73 @@ impl Pushes {
         self.settings
     }
 
-    /// Forgets what is too old, from time to time, and has those that wait long let go of their copies.
-    pub(in crate::agent) async fn keep(self: Arc<Self>, cancel: CancellationToken) {
+    /// Periodically expires old sessions and releases the pack pins of those that have waited too
+    /// long.
+    pub(in crate::agent) async fn run_expiry(self: Arc<Self>, cancel: CancellationToken) {
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
-                () = tokio::time::sleep(EVERY.min(self.settings.holds)) => {}
+                () = tokio::time::sleep(EXPIRY_INTERVAL.min(self.settings.pin_timeout)) => {}
             }
-            self.let_go();
-            let old = self.take_old();
-            // Their directories go with them.
-            let _ = tokio::task::spawn_blocking(move || drop(old)).await;
+            self.release_pins();
+            let expired = self.take_expired();
+            // Dropping a session deletes its staging directory.
+            let _ = tokio::task::spawn_blocking(move || drop(expired)).await;
         }
     }
 
-    /// Announces a push. `pushed`: the highest epoch of any push of the repository that was heard of.
+    /// Opens a session. `pushed` is the repository's highest known push epoch.
     ///
     /// # Errors
-    /// `Busy` when as many as may be are under way; those that have ended are not.
+    /// Returns `Busy` at the session limit. Finished pushes do not count.
     pub(in crate::agent) fn begin(
         &self,
         id: RepositoryId,
-        ask: IngestRequest,
+        request: IngestRequest,
         pushed: i64,
-    ) -> Result<IngestAnswer, Refusal> {
-        drop(self.take_old());
+    ) -> Result<IngestResponse, RpcError> {
+        drop(self.take_expired());
         let mut sessions = self.lock();
-        if sessions.len() >= self.settings.most {
-            return Err(Refusal::new(RefusalCode::Busy, "as many pushes are under way here as may be"));
+        if sessions.len() >= self.settings.max_sessions {
+            return Err(RpcError::new(RpcErrorCode::Busy, "too many pushes in progress on this fileserver"));
         }
-        // Never given twice, also by a later start: a late caller finds nothing rather than another's push.
-        let ingest = format!("{:x}-{:x}", self.start, self.numbers.fetch_add(1, Ordering::Relaxed));
-        let state = State::Announced(Arc::new(ask));
-        sessions.insert(ingest.clone(), Session { id, since: Instant::now(), state });
-        Ok(IngestAnswer { ingest, pushed })
+        // IDs are unique across restarts, so a late caller cannot reach another push.
+        let ingest = format!("{:x}-{:x}", self.start, self.next_id.fetch_add(1, Ordering::Relaxed));
+        let state = SessionState::Announced(Arc::new(request));
+        sessions.insert(ingest.clone(), PushSession { id, since: Instant::now(), state });
+        Ok(IngestResponse { ingest, pushed })
     }
 
-    /// Begins to take the pack of one that was announced. It is forgotten if that does not end well.
+    /// Starts the pack upload of an announced push. The session is removed if the upload fails.
     ///
     /// # Errors
-    /// `NotFound`; `Exists` when its pack has come or comes.
+    /// Returns `NotFound`, or `Exists` if an upload has already started.
     pub(in crate::agent) fn receive(
         self: &Arc<Self>,
         id: RepositoryId,
         ingest: &str,
         cancel: &CancellationToken,
-    ) -> Result<Receiving, Refusal> {
+    ) -> Result<ReceivingPush, RpcError> {
         let mut sessions = self.lock();
         let session = find(&mut sessions, id, ingest)?;
-        let State::Announced(ask) = &session.state else {
-            return Err(Refusal::new(RefusalCode::Exists, "the pack of this push came already"));
+        let SessionState::Announced(request) = &session.state else {
+            return Err(RpcError::new(RpcErrorCode::Exists, "the pack for this push was already sent"));
         };
-        let ask = Arc::clone(ask);
-        session.state = State::Receiving(cancel.clone());
+        let request = Arc::clone(request);
+        session.state = SessionState::Receiving(cancel.clone());
         session.since = Instant::now();
-        Ok(Receiving { pushes: Arc::clone(self), ingest: ingest.to_owned(), ask, done: false })
+        Ok(ReceivingPush { pushes: Arc::clone(self), ingest: ingest.to_owned(), request, done: false })
     }
 
-    /// Takes the objects of one that is ready, to prepare it.
+    /// Takes the objects of a ready push in order to prepare it.
     ///
     /// # Errors
-    /// `NotFound` where it is not known, `BadRequest` where it is not ready.
-    pub(super) fn take(self: &Arc<Self>, id: RepositoryId, ingest: &str) -> Result<Taken, Refusal> {
+    /// Returns `NotFound` if the push is unknown, or `BadRequest` if it is not ready.
+    pub(super) fn take(self: &Arc<Self>, id: RepositoryId, ingest: &str) -> Result<PreparingPush, RpcError> {
         let mut sessions = self.lock();
         let session = find(&mut sessions, id, ingest)?;
-        match std::mem::replace(&mut session.state, State::Preparing { unwanted: false }) {
-            State::Ready(ingested) => Ok(Taken {
+        match std::mem::replace(&mut session.state, SessionState::Preparing { aborted: false }) {
+            SessionState::Ready(ingested) => Ok(PreparingPush {
                 pushes: Arc::clone(self),
                 id,
                 ingest: ingest.to_owned(),
@@ -159,245 +161,247 @@ impl Pushes {
             }),
             other => {
                 session.state = other;
-                Err(Refusal::new(RefusalCode::BadRequest, "this push is not ready to be prepared"))
+                Err(RpcError::new(RpcErrorCode::BadRequest, "this push is not ready to be prepared"))
             }
         }
     }
 
-    /// Where the objects of one are that is ready; none: it brought none.
+    /// Returns the staged object directory of a ready push, or `None` if it has no objects.
     ///
     /// # Errors
-    /// `NotFound` where it is not known, `BadRequest` where it is not ready.
+    /// Returns `NotFound` if the push is unknown, or `BadRequest` if it is not ready.
     pub(in crate::agent) fn objects(
         &self,
         id: RepositoryId,
         ingest: &str,
-    ) -> Result<Option<PathBuf>, Refusal> {
+    ) -> Result<Option<PathBuf>, RpcError> {
         match &find(&mut self.lock(), id, ingest)?.state {
-            State::Ready(ingested) => Ok(ingested.objects().map(Path::to_owned)),
+            SessionState::Ready(ingested) => Ok(ingested.objects().map(Path::to_owned)),
             _ => {
-                Err(Refusal::new(RefusalCode::BadRequest, "the objects of this push are not to be read now"))
+                Err(RpcError::new(RpcErrorCode::BadRequest, "the objects of this push are not readable in its current state"))
             }
         }
     }
 
-    /// What a verdict is told to. An abort ends one that did not come to its vote too: nobody asks for it again, and
-    /// its objects would be held for minutes.
+    /// Finds the target of a finish request. An abort also ends a push that has not voted, because
+    /// it will not be resumed and would keep its objects for minutes.
     ///
     /// # Errors
-    /// `NotFound` where it is not known; `BadRequest` where it is not prepared, or under another epoch;
-    /// `Cancelled` where it has ended without a verdict.
+    /// Returns `NotFound` if the push is unknown, `BadRequest` if it is not prepared under this
+    /// epoch, or `Cancelled` if it ended without a decision.
     pub(in crate::agent) fn finish(
         &self,
         id: RepositoryId,
         ingest: &str,
         epoch: i64,
         commit: bool,
-    ) -> Result<Finishing, Refusal> {
+    ) -> Result<FinishTarget, RpcError> {
         let mut sessions = self.lock();
         let session = match find(&mut sessions, id, ingest) {
             Ok(session) => session,
-            Err(unknown) => return self.ended.tell(id, ingest, epoch).unwrap_or(Err(unknown)),
+            Err(unknown) => return self.finished.lookup(id, ingest, epoch).unwrap_or(Err(unknown)),
         };
         match &mut session.state {
-            State::Prepared { epoch: own, orders } if *own == epoch => {
-                Ok(Finishing::Prepared(orders.clone()))
+            SessionState::Prepared { epoch: prepared_epoch, decisions } if *prepared_epoch == epoch => {
+                Ok(FinishTarget::Prepared(decisions.clone()))
             }
-            State::Ready(_) if !commit => {
-                let gone = sessions.remove(ingest);
+            SessionState::Ready(_) if !commit => {
+                let removed = sessions.remove(ingest);
                 drop(sessions);
-                drop(gone);
-                Err(super::over())
+                drop(removed);
+                Err(super::aborted_error())
             }
-            State::Preparing { unwanted } if !commit => {
-                *unwanted = true;
-                Err(super::over())
+            SessionState::Preparing { aborted } if !commit => {
+                *aborted = true;
+                Err(super::aborted_error())
             }
-            _ => Err(Refusal::new(RefusalCode::BadRequest, "this push is not prepared under this epoch")),
+            _ => Err(RpcError::new(RpcErrorCode::BadRequest, "this push is not prepared under this epoch")),
         }
     }
 
-    /// Forgets one that is not prepared; one that is not known is forgotten already.
+    /// Discards a push that is not prepared. Succeeds if the push is unknown.
     ///
     /// # Errors
-    /// `Busy` when it is prepared: it ends by a verdict, or by itself.
-    pub(in crate::agent) fn forget(&self, id: RepositoryId, ingest: &str) -> Result<(), Refusal> {
+    /// Returns `Busy` if the push is prepared. It must be finished or time out.
+    pub(in crate::agent) fn discard(&self, id: RepositoryId, ingest: &str) -> Result<(), RpcError> {
         let mut sessions = self.lock();
         let Ok(session) = find(&mut sessions, id, ingest) else { return Ok(()) };
         match &session.state {
-            State::Preparing { .. } | State::Prepared { .. } => {
-                return Err(Refusal::new(RefusalCode::Busy, "this push is prepared: finish it"));
+            SessionState::Preparing { .. } | SessionState::Prepared { .. } => {
+                return Err(RpcError::new(RpcErrorCode::Busy, "this push is prepared; commit or abort it instead"));
             }
-            State::Receiving(cancel) => cancel.cancel(),
-            State::Announced(_) | State::Ready(_) => {}
+            SessionState::Receiving(cancel) => cancel.cancel(),
+            SessionState::Announced(_) | SessionState::Ready(_) => {}
         }
-        let gone = sessions.remove(ingest);
+        let removed = sessions.remove(ingest);
         drop(sessions);
-        drop(gone);
+        drop(removed);
         Ok(())
     }
 
-    fn let_go(&self) {
+    fn release_pins(&self) {
         for session in self.lock().values_mut() {
-            if let State::Ready(ingested) = &mut session.state
-                && session.since.elapsed() >= self.settings.holds
+            if let SessionState::Ready(ingested) = &mut session.state
+                && session.since.elapsed() >= self.settings.pin_timeout
             {
-                ingested.let_go();
+                ingested.release_pin();
             }
         }
     }
 
-    /// What nobody goes on with.
-    fn take_old(&self) -> Vec<Session> {
-        self.ended.forget_old(Instant::now());
+    /// Removes and returns the expired sessions.
+    fn take_expired(&self) -> Vec<PushSession> {
+        self.finished.evict_expired(Instant::now());
         let mut sessions = self.lock();
-        let PushSettings { announced, waits, .. } = self.settings;
-        let is_old = |session: &Session| match session.state {
-            State::Announced(_) => session.since.elapsed() >= announced,
-            State::Ready(_) => session.since.elapsed() > waits,
-            State::Receiving(_) | State::Preparing { .. } | State::Prepared { .. } => false,
+        let PushSettings { announce_timeout: announced, ready_timeout: waits, .. } = self.settings;
+        let is_expired = |session: &PushSession| match session.state {
+            SessionState::Announced(_) => session.since.elapsed() >= announced,
+            SessionState::Ready(_) => session.since.elapsed() > waits,
+            SessionState::Receiving(_) | SessionState::Preparing { .. } | SessionState::Prepared { .. } => false,
         };
-        sessions.extract_if(|_, session| is_old(session)).map(|(_, session)| session).collect()
+        sessions.extract_if(|_, session| is_expired(session)).map(|(_, session)| session).collect()
     }
 
-    fn set(&self, ingest: &str, state: State) {
+    fn set_state(&self, ingest: &str, state: SessionState) {
         if let Some(session) = self.lock().get_mut(ingest) {
             session.state = state;
             session.since = Instant::now();
         }
     }
 
-    fn lock(&self) -> MutexGuard<'_, HashMap<String, Session>> {
+    fn lock(&self) -> MutexGuard<'_, HashMap<String, PushSession>> {
         self.sessions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
 fn find<'a>(
-    sessions: &'a mut HashMap<String, Session>,
+    sessions: &'a mut HashMap<String, PushSession>,
     id: RepositoryId,
     ingest: &str,
-) -> Result<&'a mut Session, Refusal> {
+) -> Result<&'a mut PushSession, RpcError> {
     let session = sessions.get_mut(ingest).filter(|session| session.id == id);
-    session.ok_or_else(|| Refusal::new(RefusalCode::NotFound, "no such push here: it is over, or too old"))
+    session.ok_or_else(|| RpcError::new(RpcErrorCode::NotFound, "push not found: it has finished or expired"))
 }
 
-/// One whose pack comes.
+/// A push whose pack is being uploaded.
 #[derive(Debug)]
-pub(in crate::agent) struct Receiving {
-    pushes: Arc<Pushes>,
-    /// Its name.
+pub(in crate::agent) struct ReceivingPush {
+    pushes: Arc<PushSessions>,
+    /// The ingest ID.
     pub(in crate::agent) ingest: String,
-    /// What was announced.
-    pub(in crate::agent) ask: Arc<IngestRequest>,
+    /// The request that announced the push.
+    pub(in crate::agent) request: Arc<IngestRequest>,
     done: bool,
 }
 
-impl Receiving {
-    /// Waits for its turn.
+impl ReceivingPush {
+    /// Waits for an upload permit.
     ///
     /// # Errors
-    /// `Busy`.
-    pub(in crate::agent) async fn turn(&self) -> Result<OwnedSemaphorePermit, Refusal> {
-        match tokio::time::timeout(TURN, Arc::clone(&self.pushes.turns).acquire_owned()).await {
+    /// Returns `Busy` on timeout.
+    pub(in crate::agent) async fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
+        match tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(&self.pushes.upload_permits).acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => {
-                Err(Refusal::new(RefusalCode::Busy, "as many packs are taken in here as may be"))
+                Err(RpcError::new(RpcErrorCode::Busy, "too many concurrent pack uploads on this fileserver"))
             }
         }
     }
 
-    /// All of it came.
-    pub(in crate::agent) fn ready(mut self, ingested: Ingested) {
+    /// Marks the upload as complete.
+    pub(in crate::agent) fn ready(mut self, ingested: StagedObjects) {
         self.done = true;
-        self.pushes.set(&self.ingest, State::Ready(ingested));
+        self.pushes.set_state(&self.ingest, SessionState::Ready(ingested));
     }
 }
 
-impl Drop for Receiving {
+impl Drop for ReceivingPush {
     fn drop(&mut self) {
         if !self.done {
-            let gone = self.pushes.lock().remove(&self.ingest);
-            drop(gone);
+            let removed = self.pushes.lock().remove(&self.ingest);
+            drop(removed);
         }
     }
 }
 
-/// One that is being prepared; ready again when this is dropped before it was, unless it is not wanted any more.
+/// A push that is being prepared. If dropped before that completes, it becomes ready again unless
+/// it was aborted.
 #[derive(Debug)]
-pub(super) struct Taken {
-    pushes: Arc<Pushes>,
+pub(super) struct PreparingPush {
+    pushes: Arc<PushSessions>,
     id: RepositoryId,
     ingest: String,
-    ingested: Option<Ingested>,
+    ingested: Option<StagedObjects>,
 }
 
-impl Taken {
+impl PreparingPush {
     pub(super) fn id(&self) -> RepositoryId {
         self.id
     }
 
-    /// Its objects.
+    /// Returns the staged objects.
     ///
     /// # Errors
-    /// `Failed` when they were given away, which does not happen before it is prepared.
-    pub(super) fn ingested(&mut self) -> Result<&mut Ingested, Refusal> {
-        self.ingested.as_mut().ok_or_else(super::lost)
+    /// Returns `Failed` if they were moved out, which happens only once the push is prepared.
+    pub(super) fn ingested(&mut self) -> Result<&mut StagedObjects, RpcError> {
+        self.ingested.as_mut().ok_or_else(super::lost_error)
     }
 
-    /// It is prepared: verdicts go there.
-    pub(super) fn prepared(mut self, epoch: i64, orders: mpsc::Sender<Order>) -> Ending {
-        self.pushes.set(&self.ingest, State::Prepared { epoch, orders });
-        Ending {
+    /// Marks the push as prepared and registers the channel for its decision.
+    pub(super) fn prepared(mut self, epoch: i64, decisions: mpsc::Sender<PushDecision>) -> PreparedSession {
+        self.pushes.set_state(&self.ingest, SessionState::Prepared { epoch, decisions });
+        PreparedSession {
             pushes: Arc::clone(&self.pushes),
             id: self.id,
             ingest: self.ingest.clone(),
             epoch,
-            answer: None,
+            response: None,
             _ingested: self.ingested.take(),
         }
     }
 }
 
-impl Drop for Taken {
+impl Drop for PreparingPush {
     fn drop(&mut self) {
         let Some(ingested) = self.ingested.take() else { return };
         let mut sessions = self.pushes.lock();
         let Some(session) = sessions.get_mut(&self.ingest) else { return };
-        if matches!(session.state, State::Preparing { unwanted: true }) {
+        if matches!(session.state, SessionState::Preparing { aborted: true }) {
             sessions.remove(&self.ingest);
         } else {
-            session.state = State::Ready(ingested);
+            session.state = SessionState::Ready(ingested);
             session.since = Instant::now();
         }
     }
 }
 
-/// One that is prepared, until it has ended; its objects are held against deletion as long.
+/// A prepared push. Its objects stay pinned until this is dropped.
 #[derive(Debug)]
-pub(super) struct Ending {
-    pushes: Arc<Pushes>,
+pub(super) struct PreparedSession {
+    pushes: Arc<PushSessions>,
     id: RepositoryId,
     ingest: String,
     epoch: i64,
-    answer: Option<Box<FinishAnswer>>,
-    _ingested: Option<Ingested>,
+    response: Option<Box<FinishResponse>>,
+    _ingested: Option<StagedObjects>,
 }
 
-impl Ending {
-    /// How it ended, where that was by a verdict.
-    pub(super) fn ended(mut self, answer: Option<FinishAnswer>) {
-        self.answer = answer.map(Box::new);
+impl PreparedSession {
+    /// Ends the session, recording the response if a commit or abort request ended it.
+    pub(super) fn complete(mut self, response: Option<FinishResponse>) {
+        self.response = response.map(Box::new);
     }
 }
 
-impl Drop for Ending {
+impl Drop for PreparedSession {
     fn drop(&mut self) {
         let (id, ingest) = (self.id, self.ingest.clone());
-        let ended = Ended { id, ingest, epoch: self.epoch, answer: self.answer.take() };
-        // First remembered, then out of the table: whoever asks meanwhile finds it in one of both.
-        self.pushes.ended.keep(ended, Instant::now());
-        let gone = self.pushes.lock().remove(&self.ingest);
-        drop(gone);
+        let outcome = FinishedPush { id, ingest, epoch: self.epoch, response: self.response.take() };
+        // Record the outcome before removing the session, so that a concurrent request finds one of
+        // the two.
+        self.pushes.finished.insert(outcome, Instant::now());
+        let removed = self.pushes.lock().remove(&self.ingest);
+        drop(removed);
     }
 }
 
@@ -408,30 +412,30 @@ mod tests {
 
     const ID: RepositoryId = RepositoryId(7);
 
-    fn begin(pushes: &Pushes) -> Result<String, RefusalCode> {
-        let ask = IngestRequest { commands: Vec::new(), most_bytes: 0, as_is: false };
-        pushes.begin(ID, ask, 0).map(|answer| answer.ingest).map_err(|refusal| refusal.code)
+    fn begin(pushes: &PushSessions) -> Result<String, RpcErrorCode> {
+        let request = IngestRequest { commands: Vec::new(), max_bytes: 0, skip_fsck: false };
+        pushes.begin(ID, request, 0).map(|response| response.ingest).map_err(|error| error.code)
     }
 
     #[test]
-    fn a_push_that_has_ended_takes_no_place_and_is_told_again() {
-        let pushes = Pushes::new(PushSettings { most: 1, ..PushSettings::default() });
+    fn finished_push_frees_slot_and_repeats_response() {
+        let pushes = PushSessions::new(PushSettings { max_sessions: 1, ..PushSettings::default() });
         for epoch in 1..=3 {
             let ingest = begin(&pushes).unwrap();
-            assert_eq!(begin(&pushes), Err(RefusalCode::Busy), "one is under way");
-            let (of, name) = (Arc::clone(&pushes), ingest.clone());
-            let ending = Ending { pushes: of, id: ID, ingest: name, epoch, answer: None, _ingested: None };
+            assert_eq!(begin(&pushes), Err(RpcErrorCode::Busy), "one push is already in progress");
+            let (shared, name) = (Arc::clone(&pushes), ingest.clone());
+            let session = PreparedSession { pushes: shared, id: ID, ingest: name, epoch, response: None, _ingested: None };
             let checksum = Checksum { key: 1, sum: [0; 32] };
-            ending.ended(Some(FinishAnswer { committed: true, checksum, bytes: epoch }));
-            let again = pushes.finish(ID, &ingest, epoch, true).unwrap();
-            assert!(matches!(again, Finishing::Ended(answer) if answer.bytes == epoch));
+            session.complete(Some(FinishResponse { committed: true, checksum, bytes: epoch }));
+            let retried = pushes.finish(ID, &ingest, epoch, true).unwrap();
+            assert!(matches!(retried, FinishTarget::Finished(response) if response.bytes == epoch));
         }
     }
 
     #[test]
-    fn one_whose_pack_does_not_come_gives_its_place_up() {
-        let settings = PushSettings { most: 1, announced: Duration::ZERO, ..PushSettings::default() };
-        let pushes = Pushes::new(settings);
+    fn announced_push_expires_without_pack() {
+        let settings = PushSettings { max_sessions: 1, announce_timeout: Duration::ZERO, ..PushSettings::default() };
+        let pushes = PushSessions::new(settings);
         assert_ne!(begin(&pushes).unwrap(), begin(&pushes).unwrap());
     }
 }

@@ -1,35 +1,35 @@
-//! Deadlines that travel with requests: what comes too late is refused before any work is done for it.
+//! Deadline propagation. Expired requests are rejected before any work starts.
 
-use super::{Answer, TURN_WITHIN};
+use super::{RpcErrorResponse, PERMIT_TIMEOUT};
 use crate::model::wire::read::DEADLINE_HEADER;
-use crate::model::wire::{Refusal, RefusalCode};
+use crate::model::wire::{RpcError, RpcErrorCode};
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::middleware::Next;
 use axum::response::{IntoResponse as _, Response};
 use std::time::Duration;
 
-/// Refuses a request whose caller does not wait any more.
-pub(super) async fn in_time(request: Request, next: Next) -> Response {
-    match left(request.headers()) {
-        Err(refusal) => Answer(refusal).into_response(),
+/// Middleware that rejects requests whose deadline has passed.
+pub(super) async fn enforce(request: Request, next: Next) -> Response {
+    match remaining(request.headers()) {
+        Err(error) => RpcErrorResponse(error).into_response(),
         Ok(Some(Duration::ZERO)) => {
-            Answer(Refusal::new(RefusalCode::Expired, "the request came too late")).into_response()
+            RpcErrorResponse(RpcError::new(RpcErrorCode::Expired, "the request's deadline has passed")).into_response()
         }
         Ok(_) => next.run(request).await,
     }
 }
 
-/// How long such a caller waits for its turn.
-pub(super) fn patience(headers: &HeaderMap) -> Duration {
-    left(headers).ok().flatten().map_or(TURN_WITHIN, |left| left.min(TURN_WITHIN))
+/// Returns how long the request may wait for a concurrency permit.
+pub(super) fn permit_timeout(headers: &HeaderMap) -> Duration {
+    remaining(headers).ok().flatten().map_or(PERMIT_TIMEOUT, |remaining| remaining.min(PERMIT_TIMEOUT))
 }
 
-fn left(headers: &HeaderMap) -> Result<Option<Duration>, Refusal> {
+fn remaining(headers: &HeaderMap) -> Result<Option<Duration>, RpcError> {
     let Some(value) = headers.get(DEADLINE_HEADER) else { return Ok(None) };
     let millis = value.to_str().ok().and_then(|text| text.parse::<i64>().ok());
     let millis = millis.ok_or_else(|| {
-        Refusal::new(RefusalCode::BadRequest, format!("{DEADLINE_HEADER} is a number of milliseconds"))
+        RpcError::new(RpcErrorCode::BadRequest, format!("{DEADLINE_HEADER} must be a number of milliseconds"))
     })?;
     Ok(Some(Duration::from_millis(u64::try_from(millis).unwrap_or(0))))
 }
@@ -38,16 +38,16 @@ fn left(headers: &HeaderMap) -> Result<Option<Duration>, Refusal> {
 mod tests {
     use super::*;
 
-    fn of(value: &str) -> HeaderMap {
+    fn headers_with(value: &str) -> HeaderMap {
         HeaderMap::from_iter([(axum::http::HeaderName::from_static(DEADLINE_HEADER), value.parse().unwrap())])
     }
 
     #[test]
-    fn a_deadline_shortens_the_wait_for_a_turn_and_never_lengthens_it() {
-        assert_eq!(patience(&HeaderMap::new()), TURN_WITHIN);
-        assert_eq!(patience(&of("700")), Duration::from_millis(700));
-        assert_eq!(patience(&of("99999999")), TURN_WITHIN);
-        assert_eq!(left(&of("-5")).unwrap(), Some(Duration::ZERO));
-        assert_eq!(left(&of("soon")).unwrap_err().code, RefusalCode::BadRequest);
+    fn deadline_only_shortens_permit_timeout() {
+        assert_eq!(permit_timeout(&HeaderMap::new()), PERMIT_TIMEOUT);
+        assert_eq!(permit_timeout(&headers_with("700")), Duration::from_millis(700));
+        assert_eq!(permit_timeout(&headers_with("99999999")), PERMIT_TIMEOUT);
+        assert_eq!(remaining(&headers_with("-5")).unwrap(), Some(Duration::ZERO));
+        assert_eq!(remaining(&headers_with("soon")).unwrap_err().code, RpcErrorCode::BadRequest);
     }
 }

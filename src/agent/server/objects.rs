@@ -1,19 +1,19 @@
-//! Reading a repository: references, the files of a first copy, Git's smart HTTP.
+//! Read handlers: ref lists, files for an initial transfer, and Git's smart HTTP protocol.
 
 use super::deadline;
-use super::{Agent, Answer, query, repository, turn, turn_within};
-use crate::agent::content;
+use super::{AgentState, RpcErrorResponse, query, parse_repository_id, acquire_permit, acquire_permit_within};
+use crate::agent::storage;
 use crate::agent::inventory::Inventory;
-use crate::agent::inventory::look::is_passing;
-use crate::agent::upload_pack::{self, Ask, Caller, ReadOptions};
+use crate::agent::inventory::fingerprint::is_transient;
+use crate::agent::upload_pack::{self, GitReadRequest, ReadCaller, ReadOptions};
 use crate::model::Millis;
 use crate::model::grant::{Action, Grant};
 use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
 use crate::model::wire::read::{
-    FILTERS_HEADER, FRAMED_HEADER, FailureReport, Filter, HIDE_REFS_HEADER, ReadService,
+    FILTERS_HEADER, FRAMED_HEADER, FailureReport, CloneFilter, HIDE_REFS_HEADER, ReadService,
 };
-use crate::model::wire::{Manifest, Refusal, RefusalCode};
+use crate::model::wire::{Manifest, RpcError, RpcErrorCode};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -27,78 +27,79 @@ use std::sync::Arc;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncSeekExt as _};
 use tokio_util::io::ReaderStream;
 
-/// How often a hold is renewed while bytes move; it lasts fifteen times as long.
-const RENEWED: Millis = 60 * 1000;
+/// Interval at which a pin is renewed during a transfer. The pin lasts fifteen times as long.
+const PIN_RENEWAL_INTERVAL: Millis = 60 * 1000;
 
 pub(super) async fn references(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    agent.admit(&headers, Action::Read, Some(id))?;
-    let _turn = turn(&agent.checks, "checks").await?;
-    let list = content::references(&agent.store, id).await?;
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Read, Some(id))?;
+    let _turn = acquire_permit(&agent.check_permits, "checks").await?;
+    let list = storage::references(&agent.store, id).await?;
     Ok(([(header::CONTENT_TYPE, "application/octet-stream")], list).into_response())
 }
 
-pub(super) async fn hold(
-    State(agent): State<Arc<Agent>>,
+pub(super) async fn pin(
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
-) -> Result<Json<Manifest>, Answer> {
-    let id = repository(&id)?;
-    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    let manifest = content::hold(&agent.store, id, (&admitted.grant).into()).await?;
-    agent.admission.remember_hold(&admitted.text, manifest.until, crate::clock::now());
+) -> Result<Json<Manifest>, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    let manifest = storage::pin(&agent.store, id, (&verified.grant).into()).await?;
+    agent.authorizer.record_pin(&verified.text, manifest.until, crate::clock::now());
     Ok(Json(manifest))
 }
 
-/// How a copy ended that was made from here.
+/// Outcome of a transfer from this replica, reported when its pin is released.
 #[derive(Debug, Deserialize)]
-pub(super) struct Released {
+pub(super) struct ReleaseQuery {
     #[serde(default)]
-    damaged: bool,
+    #[serde(rename = "damaged")]
+    corrupt: bool,
 }
 
 pub(super) async fn release(
-    State(agent): State<Arc<Agent>>,
-    Path((id, hold)): Path<(String, String)>,
+    State(agent): State<Arc<AgentState>>,
+    Path((id, pin_id)): Path<(String, String)>,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<StatusCode, Answer> {
-    let id = repository(&id)?;
-    agent.admit(&headers, Action::Read, Some(id))?;
-    let released: Released = query(&uri)?;
-    if released.damaged {
-        tracing::warn!(repository.id = id.0, "what was copied from here came out damaged");
+) -> Result<StatusCode, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Read, Some(id))?;
+    let released: ReleaseQuery = query(&uri)?;
+    if released.corrupt {
+        tracing::warn!(repository.id = id.0, "a peer received corrupt data from this replica; replica flagged");
         agent.store.inventory.flag(id);
     }
-    content::release(&agent.store, id, &hold).await?;
+    storage::release_pin(&agent.store, id, &pin_id).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn file(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path((id, path)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    let (mut file, size) = content::open_file(&agent.store, id, &path).await?;
-    let asked = headers.get(header::RANGE).map(|value| value.to_str().unwrap_or_default());
-    let Some((first, last)) = range(asked, size) else {
-        let whole = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
-        return Ok((StatusCode::RANGE_NOT_SATISFIABLE, whole).into_response());
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    let (mut file, size) = storage::open_file(&agent.store, id, &path).await?;
+    let range_header = headers.get(header::RANGE).map(|value| value.to_str().unwrap_or_default());
+    let Some((first, last)) = range(range_header, size) else {
+        let content_range = [(header::CONTENT_RANGE, format!("bytes */{size}"))];
+        return Ok((StatusCode::RANGE_NOT_SATISFIABLE, content_range).into_response());
     };
     let length = last.saturating_sub(first);
     file.seek(SeekFrom::Start(first))
         .await
-        .map_err(|error| Answer(Refusal::new(RefusalCode::Failed, format!("cannot read {path}: {error}"))))?;
-    let body = paced(&agent, read_out(&agent.store.inventory, id, file.take(length)));
-    let body = holding(body, crate::clock::now, move |now| {
-        if let Some(until) = content::renew(&agent.store, id, now) {
-            agent.admission.renew_hold(&admitted.text, until, now);
+        .map_err(|error| RpcErrorResponse(RpcError::new(RpcErrorCode::Failed, format!("cannot read {path}: {error}"))))?;
+    let body = throttled(&agent, file_body(&agent.store.inventory, id, file.take(length)));
+    let body = renewing_pin(body, crate::clock::now, move |now| {
+        if let Some(until) = storage::renew_pins(&agent.store, id, now) {
+            agent.authorizer.renew_pin(&verified.text, until, now);
         }
     });
     let headers = [
@@ -106,26 +107,26 @@ pub(super) async fn file(
         (header::CONTENT_LENGTH, length.to_string()),
         (header::ACCEPT_RANGES, "bytes".to_owned()),
     ];
-    if asked.is_none() {
+    if range_header.is_none() {
         return Ok((headers, body).into_response());
     }
-    let part = [(header::CONTENT_RANGE, format!("bytes {first}-{}/{size}", last.saturating_sub(1)))];
-    Ok((StatusCode::PARTIAL_CONTENT, headers, part, body).into_response())
+    let content_range_header = [(header::CONTENT_RANGE, format!("bytes {first}-{}/{size}", last.saturating_sub(1)))];
+    Ok((StatusCode::PARTIAL_CONTENT, headers, content_range_header, body).into_response())
 }
 
-/// A file's bytes. Where the disk does not give them the copy is flagged: no pack's trailer shows that.
-fn read_out(inventory: &Arc<Inventory>, id: RepositoryId, file: impl AsyncRead + Send + 'static) -> Body {
+/// Streams a file. A read error flags the replica, because pack trailers would not reveal it.
+fn file_body(inventory: &Arc<Inventory>, id: RepositoryId, file: impl AsyncRead + Send + 'static) -> Body {
     let inventory = Arc::clone(inventory);
-    let pieces = ReaderStream::with_capacity(file, 128 * 1024);
-    Body::from_stream(pieces.inspect_err(move |error| {
-        if !is_passing(error) {
+    let chunks = ReaderStream::with_capacity(file, 128 * 1024);
+    Body::from_stream(chunks.inspect_err(move |error| {
+        if !is_transient(error) {
             inventory.flag(id);
         }
     }))
 }
 
-/// Bytes of a copy. What is copied is held as long as they move: one pack may take longer than a hold lasts.
-fn holding(
+/// Renews the pin while the body is being sent, because one pack may take longer than a pin lasts.
+fn renewing_pin(
     body: Body,
     now: impl Fn() -> Millis + Send + 'static,
     mut renew: impl FnMut(Millis) + Send + 'static,
@@ -134,112 +135,112 @@ fn holding(
     Body::from_stream(body.into_data_stream().inspect_ok(move |_| {
         let now = now();
         if now >= next {
-            next = now + RENEWED;
+            next = now + PIN_RENEWAL_INTERVAL;
             renew(now);
         }
     }))
 }
 
-/// Bytes of a copy, below the rate that all copies share.
-fn paced(agent: &Agent, body: Body) -> Body {
+/// Applies the shared transfer bandwidth limit to a body.
+fn throttled(agent: &AgentState, body: Body) -> Body {
     let bandwidth = Arc::clone(&agent.store.bandwidth);
-    Body::from_stream(body.into_data_stream().then(move |piece| {
+    Body::from_stream(body.into_data_stream().then(move |chunk| {
         let bandwidth = Arc::clone(&bandwidth);
         async move {
-            if let Ok(bytes) = &piece {
-                bandwidth.pass(bytes.len()).await;
+            if let Ok(bytes) = &chunk {
+                bandwidth.acquire(bytes.len()).await;
             }
-            piece
+            chunk
         }
     }))
 }
 
-/// The first byte and the one after the last; none: the range cannot be satisfied. Only one range
-/// with a first byte is known.
-fn range(asked: Option<&str>, size: u64) -> Option<(u64, u64)> {
-    let Some(asked) = asked else { return Some((0, size)) };
-    let (first, last) = asked.strip_prefix("bytes=")?.split_once('-')?;
+/// Parses a `Range` header into a half-open byte range, or `None` if it is unsatisfiable. Supports
+/// only a single range with an explicit start.
+fn range(range_header: Option<&str>, size: u64) -> Option<(u64, u64)> {
+    let Some(range_header) = range_header else { return Some((0, size)) };
+    let (first, last) = range_header.strip_prefix("bytes=")?.split_once('-')?;
     let first: u64 = first.parse().ok()?;
     let last = if last.is_empty() { size } else { last.parse::<u64>().ok()?.saturating_add(1).min(size) };
     (first < last).then_some((first, last))
 }
 
-/// Which of Git's services.
+/// The `service` query parameter of smart HTTP.
 #[derive(Debug, Deserialize)]
-pub(super) struct Service {
+pub(super) struct ServiceQuery {
     service: String,
 }
 
 pub(super) async fn advertisement(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    advertise(&agent, id, &uri, &headers, read_options(&admitted.grant, &headers, None)).await
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    advertise(&agent, id, &uri, &headers, read_options(&verified.grant, &headers, None)).await
 }
 
-/// The same, with what a push brought beside the copy: for whoever judges it.
-pub(super) async fn pushed_advertisement(
-    State(agent): State<Arc<Agent>>,
+/// Serves the advertisement with a push's staged objects included, for pre-receive hooks.
+pub(super) async fn staged_advertisement(
+    State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     uri: Uri,
     headers: HeaderMap,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    let options = read_options(&admitted.grant, &headers, agent.pushes.objects(id, &ingest)?);
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    let options = read_options(&verified.grant, &headers, agent.pushes.objects(id, &ingest)?);
     advertise(&agent, id, &uri, &headers, options).await
 }
 
 pub(super) async fn upload_pack(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
     request: Body,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    answer(&agent, id, &headers, request, read_options(&admitted.grant, &headers, None)).await
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    serve_request(&agent, id, &headers, request, read_options(&verified.grant, &headers, None)).await
 }
 
-/// The same, with what a push brought beside the copy.
-pub(super) async fn pushed_upload_pack(
-    State(agent): State<Arc<Agent>>,
+/// Serves `upload-pack` with a push's staged objects included.
+pub(super) async fn staged_upload_pack(
+    State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     headers: HeaderMap,
     request: Body,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    let options = read_options(&admitted.grant, &headers, agent.pushes.objects(id, &ingest)?);
-    answer(&agent, id, &headers, request, options).await
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    let options = read_options(&verified.grant, &headers, agent.pushes.objects(id, &ingest)?);
+    serve_request(&agent, id, &headers, request, options).await
 }
 
 pub(super) async fn upload_archive(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
     request: Body,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    let admitted = agent.admit(&headers, Action::Read, Some(id))?;
-    let options = read_options(&admitted.grant, &headers, None);
-    answer(&agent, id, &headers, request, ReadOptions { service: ReadService::UploadArchive, ..options })
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    let verified = agent.authorize(&headers, Action::Read, Some(id))?;
+    let options = read_options(&verified.grant, &headers, None);
+    serve_request(&agent, id, &headers, request, ReadOptions { service: ReadService::UploadArchive, ..options })
         .await
 }
 
 /// Handles a router's report that a read failed on this replica.
 pub(super) async fn read_failure(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
     request: Body,
-) -> Result<StatusCode, Answer> {
-    let id = repository(&id)?;
-    agent.admit(&headers, Action::Read, Some(id))?;
+) -> Result<StatusCode, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Read, Some(id))?;
     match super::body::<FailureReport>(request, 1024).await? {
         FailureReport::ServedElsewhere => {
             tracing::warn!(
@@ -256,80 +257,81 @@ pub(super) async fn read_failure(
 fn read_options(grant: &Grant, headers: &HeaderMap, staged_objects: Option<PathBuf>) -> ReadOptions {
     let text = |name: &str| headers.get(name).and_then(|value| value.to_str().ok());
     let caller = if grant.source.is_some() {
-        Caller::Peer
+        ReadCaller::Peer
     } else if headers.contains_key(FRAMED_HEADER) {
-        Caller::Router
+        ReadCaller::Router
     } else {
-        Caller::Direct
+        ReadCaller::Direct
     };
     ReadOptions {
         caller,
         service: ReadService::UploadPack,
         protocol: upload_pack::protocol(text("git-protocol")),
-        filters: Filter::split(text(FILTERS_HEADER).unwrap_or_default()),
+        filters: CloneFilter::split(text(FILTERS_HEADER).unwrap_or_default()),
         hidden_refs: HiddenRefs::from_header(text(HIDE_REFS_HEADER).unwrap_or_default()),
         staged_objects,
     }
 }
 
 async fn advertise(
-    agent: &Agent,
+    agent: &AgentState,
     id: RepositoryId,
     uri: &Uri,
     headers: &HeaderMap,
     options: ReadOptions,
-) -> Result<Response, Answer> {
-    let asked: Service = query(uri)?;
-    if asked.service != "git-upload-pack" {
-        let why = "only the service git-upload-pack is served here";
-        return Err(Refusal::new(RefusalCode::BadRequest, why).into());
+) -> Result<Response, RpcErrorResponse> {
+    let params: ServiceQuery = query(uri)?;
+    if params.service != "git-upload-pack" {
+        let reason = "only git-upload-pack is supported";
+        return Err(RpcError::new(RpcErrorCode::BadRequest, reason).into());
     }
-    let body = ask_git(agent, id, headers, Ask::Advertisement, options).await?;
-    Ok(git_answer("application/x-git-upload-pack-advertisement", body))
+    let body = run_git(agent, id, headers, GitReadRequest::Advertisement, options).await?;
+    Ok(git_response("application/x-git-upload-pack-advertisement", body))
 }
 
-async fn answer(
-    agent: &Agent,
+async fn serve_request(
+    agent: &AgentState,
     id: RepositoryId,
     headers: &HeaderMap,
     request: Body,
     options: ReadOptions,
-) -> Result<Response, Answer> {
-    let is = |name, known: &[&str]| {
+) -> Result<Response, RpcErrorResponse> {
+    let header_is = |name, known: &[&str]| {
         let value = headers.get(name).and_then(|value| value.to_str().ok());
         value.is_some_and(|value| known.contains(&value))
     };
-    let (service, is_copy) = (options.service, options.caller == Caller::Peer);
-    if !is(header::CONTENT_TYPE, &[service.request_type()]) {
-        return Err(Refusal::new(RefusalCode::BadRequest, "this is not a request of git's").into());
+    let (service, is_peer) = (options.service, options.caller == ReadCaller::Peer);
+    if !header_is(header::CONTENT_TYPE, &[service.request_type()]) {
+        return Err(RpcError::new(RpcErrorCode::BadRequest, "the content type is not that of a git request").into());
     }
-    let gzip = is(header::CONTENT_ENCODING, &["gzip", "x-gzip"]);
+    let gzip = header_is(header::CONTENT_ENCODING, &["gzip", "x-gzip"]);
     if !gzip && headers.contains_key(header::CONTENT_ENCODING) {
-        let refusal = Refusal::new(RefusalCode::BadRequest, "bodies may be packed with gzip only");
-        return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, Json(refusal)).into_response());
+        let error = RpcError::new(RpcErrorCode::BadRequest, "only gzip content encoding is supported");
+        return Ok((StatusCode::UNSUPPORTED_MEDIA_TYPE, Json(error)).into_response());
     }
-    let body = ask_git(agent, id, headers, Ask::Answer { request, gzip }, options).await?;
-    if !is_copy {
+    let body = run_git(agent, id, headers, GitReadRequest::Service { request, gzip }, options).await?;
+    if !is_peer {
         agent.store.pack_checks.record_read(id);
     }
-    let body = if is_copy { paced(agent, body) } else { body };
-    Ok(git_answer(service.result_type(), body))
+    let body = if is_peer { throttled(agent, body) } else { body };
+    Ok(git_response(service.result_type(), body))
 }
 
-async fn ask_git(
-    agent: &Agent,
+async fn run_git(
+    agent: &AgentState,
     id: RepositoryId,
     headers: &HeaderMap,
-    ask: Ask,
+    request: GitReadRequest,
     options: ReadOptions,
-) -> Result<Body, Refusal> {
-    let slots = if options.caller == Caller::Peer { &agent.peer_reads } else { &agent.serving };
-    // `Busy` must arrive before the caller's deadline, because a timeout counts against the fileserver.
-    let permit = turn_within(slots, "reads", deadline::patience(headers) * 3 / 4).await?;
-    upload_pack::serve(&agent.store, &agent.tasks, id, options, ask, agent.reads.begin(permit)).await
+) -> Result<Body, RpcError> {
+    let slots = if options.caller == ReadCaller::Peer { &agent.peer_read_permits } else { &agent.read_permits };
+    // `Busy` must arrive before the caller's deadline, because a timeout counts against the
+    // fileserver.
+    let permit = acquire_permit_within(slots, "reads", deadline::permit_timeout(headers) * 3 / 4).await?;
+    upload_pack::serve(&agent.store, &agent.tasks, id, options, request, agent.reads.begin(permit)).await
 }
 
-fn git_answer(kind: &'static str, body: Body) -> Response {
+fn git_response(kind: &'static str, body: Body) -> Response {
     let headers = [(header::CONTENT_TYPE, kind), (header::CACHE_CONTROL, "no-cache")];
     (headers, body).into_response()
 }
@@ -338,49 +340,49 @@ fn git_answer(kind: &'static str, body: Body) -> Response {
 mod tests {
     use super::*;
     use crate::agent::git::Git;
-    use crate::agent::layout::Layout;
-    use crate::agent::store::Store;
-    use crate::agent::testing::{enrolment, make_repository};
+    use crate::agent::layout::RootLayout;
+    use crate::agent::store::ReplicaStore;
+    use crate::agent::testing::{credentials, create_repository};
     use std::sync::atomic::{AtomicI64, Ordering};
 
     #[tokio::test]
-    async fn a_file_that_the_disk_does_not_give_has_every_object_checked() {
-        let (id, inventory) = (RepositoryId(7), Inventory::new(Layout::new("/nowhere")));
-        // A directory can be opened, and not read.
+    async fn read_error_triggers_full_check() {
+        let (id, inventory) = (RepositoryId(7), Inventory::new(RootLayout::new("/nowhere")));
+        // A directory can be opened but not read.
         let unreadable = tokio::fs::File::open("/").await.unwrap();
-        assert!(axum::body::to_bytes(read_out(&inventory, id, unreadable), 10).await.is_err());
-        assert!(inventory.is_doubtful(id, 0));
+        assert!(axum::body::to_bytes(file_body(&inventory, id, unreadable), 10).await.is_err());
+        assert!(inventory.needs_full_check(id, 0));
     }
 
     #[tokio::test]
-    async fn what_is_copied_is_held_as_long_as_its_bytes_move() {
+    async fn pin_is_renewed_during_transfer() {
         const MINUTE: Millis = 60 * 1000;
         let (id, root) = (RepositoryId(7), tempfile::tempdir().unwrap());
-        let layout = Layout::new(root.path());
-        make_repository(&layout.repository(id));
+        let layout = RootLayout::new(root.path());
+        create_repository(&layout.repository(id));
         let git = Git::find(root.path()).unwrap();
-        let store = Arc::new(Store::new(layout, git, &enrolment("fleet", "alpha"), None).unwrap());
-        let until = content::hold(&store, id, content::Holder::Reader).await.unwrap().until;
-        // Each piece takes ten minutes.
+        let store = Arc::new(ReplicaStore::new(layout, git, &credentials("fleet", "alpha"), None).unwrap());
+        let until = storage::pin(&store, id, storage::PinOwner::Reader).await.unwrap().until;
+        // Each chunk takes ten minutes.
         let clock = AtomicI64::new(until - 15 * MINUTE);
-        let pieces = futures::stream::iter((0..6).map(|_| Ok::<_, std::io::Error>(vec![0_u8; 10])));
+        let chunks = futures::stream::iter((0..6).map(|_| Ok::<_, std::io::Error>(vec![0_u8; 10])));
         let (now, renewed) = (move || clock.fetch_add(10 * MINUTE, Ordering::Relaxed), Arc::clone(&store));
-        let body = holding(Body::from_stream(pieces), now, move |now| {
-            assert!(content::renew(&renewed, id, now).is_some(), "it had lapsed");
+        let body = renewing_pin(Body::from_stream(chunks), now, move |now| {
+            assert!(storage::renew_pins(&renewed, id, now).is_some(), "the pin expired");
         });
         assert_eq!(axum::body::to_bytes(body, 100).await.unwrap().len(), 60);
-        assert!(content::is_held(&store, id, until + 45 * MINUTE));
+        assert!(storage::is_pinned(&store, id, until + 45 * MINUTE));
     }
 
     #[test]
-    fn ranges_are_one_stretch_within_the_file() {
+    fn parses_single_range_within_file() {
         assert_eq!(range(None, 10), Some((0, 10)));
         assert_eq!(range(None, 0), Some((0, 0)));
         assert_eq!(range(Some("bytes=4-"), 10), Some((4, 10)));
         assert_eq!(range(Some("bytes=4-5"), 10), Some((4, 6)));
         assert_eq!(range(Some("bytes=4-99"), 10), Some((4, 10)));
-        for wrong in ["bytes=10-", "bytes=5-4", "bytes=-3", "bytes=0-1,3-4", "lines=1-2", ""] {
-            assert_eq!(range(Some(wrong), 10), None, "{wrong}");
+        for invalid in ["bytes=10-", "bytes=5-4", "bytes=-3", "bytes=0-1,3-4", "lines=1-2", ""] {
+            assert_eq!(range(Some(invalid), 10), None, "{invalid}");
         }
     }
 }

@@ -1,17 +1,18 @@
-//! Pushes: objects first, then a prepared change, a vote, a verdict; and settling one whose router is gone.
+//! Push handlers: upload objects, prepare and vote, commit or abort. Also serves recovery of a push
+//! whose router has died.
 
-use super::work::{STALLED, read_on, same, source};
-use super::{Agent, Answer, LARGEST_BODY, LARGEST_PUSH, body, repository, turn};
-use crate::agent::admission::Admitted;
-use crate::agent::epochs::Purpose;
-use crate::agent::{content, long, push};
-use crate::body::unless_silent;
+use super::repairs::{UPLOAD_IDLE_TIMEOUT, drain_body, check_same_repository, source};
+use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, MAX_PUSH_BODY_SIZE, body, parse_repository_id, acquire_permit};
+use crate::agent::auth::VerifiedGrant;
+use crate::agent::fencing::PushPurpose;
+use crate::agent::{storage, operation, push};
+use crate::body::with_idle_timeout;
 use crate::model::grant::Action;
 use crate::model::id::RepositoryId;
 use crate::model::wire::push::{
-    FenceAnswer, FenceRequest, FinishAnswer, FinishRequest, IngestAnswer, IngestRequest, PrepareRequest, Vote,
+    FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest, PrepareRequest, Vote,
 };
-use crate::model::wire::{Refusal, RefusalCode, ResyncRequest};
+use crate::model::wire::{RpcError, RpcErrorCode, ResyncRequest};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -21,44 +22,44 @@ use std::sync::Arc;
 use tokio_util::io::{ReaderStream, StreamReader};
 
 pub(super) async fn begin(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
     bytes: Body,
-) -> Result<Json<IngestAnswer>, Answer> {
-    let id = repository(&id)?;
-    agent.admit(&headers, Action::Push, Some(id))?;
-    let ask: IngestRequest = body(bytes, LARGEST_PUSH).await?;
-    content::directory(&agent.store, id).await?;
-    let pushed = agent.epochs.seen(id).await?.highest_push();
-    Ok(Json(agent.pushes.begin(id, ask, pushed)?))
+) -> Result<Json<IngestResponse>, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Push, Some(id))?;
+    let request: IngestRequest = body(bytes, MAX_PUSH_BODY_SIZE).await?;
+    storage::directory(&agent.store, id).await?;
+    let pushed = agent.epochs.recorded(id).await?.highest_push();
+    Ok(Json(agent.pushes.begin(id, request, pushed)?))
 }
 
 pub(super) async fn pack(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     headers: HeaderMap,
     pack: Body,
-) -> Result<Response, Answer> {
-    let id = repository(&id)?;
-    agent.admit(&headers, Action::Push, Some(id))?;
+) -> Result<Response, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Push, Some(id))?;
     let cancel = agent.tasks.token().child_token();
     let receiving = agent.pushes.receive(id, &ingest, &cancel)?;
-    let turn = receiving.turn().await?;
-    let blocks = unless_silent(pack.into_data_stream(), STALLED);
+    let permit = receiving.acquire_permit().await?;
+    let blocks = with_idle_timeout(pack.into_data_stream(), UPLOAD_IDLE_TIMEOUT);
     let store = Arc::clone(&agent.store);
-    Ok(long::lines(&agent.tasks, cancel, move |work| async move {
-        let _turn = turn;
+    Ok(operation::ndjson_stream(&agent.tasks, cancel, move |work| async move {
+        let _turn = permit;
         let mut pack = StreamReader::new(blocks);
-        match content::ingest(&store, id, &receiving.ingest, &receiving.ask, &mut pack, &work).await {
+        match storage::ingest(&store, id, &receiving.ingest, &receiving.request, &mut pack, &work).await {
             Ok((ingested, ready)) => {
                 receiving.ready(ingested);
                 Ok(ready)
             }
-            Err(refusal) => {
+            Err(error) => {
                 drop(receiving);
-                read_on(&mut pack).await;
-                Err(refusal)
+                drain_body(&mut pack).await;
+                Err(error)
             }
         }
     }))
@@ -66,15 +67,15 @@ pub(super) async fn pack(
 
 /// Streams the staged pack of a push, for a replica that joins the push late.
 pub(super) async fn staged_pack(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<Body, Answer> {
-    let id = repository(&id)?;
-    agent.admit(&headers, Action::Push, Some(id))?;
+) -> Result<Body, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Push, Some(id))?;
     let Some(objects) = agent.pushes.objects(id, &ingest)? else { return Ok(Body::empty()) };
     let pack = open_pack(&objects.join("pack")).await.map_err(|error| {
-        Refusal::new(RefusalCode::Failed, format!("cannot open the staged pack of push {ingest}: {error}"))
+        RpcError::new(RpcErrorCode::Failed, format!("cannot open the staged pack of push {ingest}: {error}"))
     })?;
     Ok(Body::from_stream(ReaderStream::with_capacity(pack, 128 * 1024)))
 }
@@ -90,85 +91,85 @@ async fn open_pack(directory: &std::path::Path) -> std::io::Result<tokio::fs::Fi
 }
 
 pub(super) async fn prepare(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     headers: HeaderMap,
     bytes: Body,
-) -> Result<Json<Vote>, Answer> {
-    let (id, _, epoch) = under_epoch(&agent, &id, &headers, Action::Push)?;
-    let ask: PrepareRequest = body(bytes, LARGEST_PUSH).await?;
-    Ok(Json(push::prepare(&agent, id, &ingest, epoch, ask).await?))
+) -> Result<Json<Vote>, RpcErrorResponse> {
+    let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::Push)?;
+    let request: PrepareRequest = body(bytes, MAX_PUSH_BODY_SIZE).await?;
+    Ok(Json(push::prepare(&agent, id, &ingest, epoch, request).await?))
 }
 
 pub(super) async fn finish(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     headers: HeaderMap,
     bytes: Body,
-) -> Result<Json<FinishAnswer>, Answer> {
-    let (id, _, epoch) = under_epoch(&agent, &id, &headers, Action::Push)?;
-    let ask: FinishRequest = body(bytes, LARGEST_BODY).await?;
-    Ok(Json(push::finish(&agent, id, &ingest, epoch, &ask).await?))
+) -> Result<Json<FinishResponse>, RpcErrorResponse> {
+    let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::Push)?;
+    let request: FinishRequest = body(bytes, MAX_BODY_SIZE).await?;
+    Ok(Json(push::finish(&agent, id, &ingest, epoch, &request).await?))
 }
 
-pub(super) async fn forget(
-    State(agent): State<Arc<Agent>>,
+pub(super) async fn discard(
+    State(agent): State<Arc<AgentState>>,
     Path((id, ingest)): Path<(String, String)>,
     headers: HeaderMap,
-) -> Result<StatusCode, Answer> {
-    let id = repository(&id)?;
-    agent.admit(&headers, Action::Push, Some(id))?;
-    agent.pushes.forget(id, &ingest)?;
+) -> Result<StatusCode, RpcErrorResponse> {
+    let id = parse_repository_id(&id)?;
+    agent.authorize(&headers, Action::Push, Some(id))?;
+    agent.pushes.discard(id, &ingest)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub(super) async fn fence(
-    State(agent): State<Arc<Agent>>,
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
     bytes: Body,
-) -> Result<Json<FenceAnswer>, Answer> {
-    let (id, _, epoch) = under_epoch(&agent, &id, &headers, Action::Settle)?;
-    let ask: FenceRequest = body(bytes, LARGEST_BODY).await?;
-    agent.epochs.settle(id, epoch, ask.epoch).await?;
-    let _turn = turn(&agent.checks, "checks").await?;
-    let found = content::checksum(&agent.store, id).await?;
-    Ok(Json(FenceAnswer { checksum: found.checksum, journal_version: found.journal_version }))
+) -> Result<Json<FenceResponse>, RpcErrorResponse> {
+    let (id, _, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::RecoverPush)?;
+    let request: FenceRequest = body(bytes, MAX_BODY_SIZE).await?;
+    agent.epochs.fence_for_recovery(id, epoch, request.epoch).await?;
+    let _turn = acquire_permit(&agent.check_permits, "checks").await?;
+    let found = storage::checksum(&agent.store, id).await?;
+    Ok(Json(FenceResponse { checksum: found.checksum, journal_version: found.journal_version }))
 }
 
-pub(super) async fn bring(
-    State(agent): State<Arc<Agent>>,
+pub(super) async fn resync_for_recovery(
+    State(agent): State<Arc<AgentState>>,
     Path(id): Path<String>,
     headers: HeaderMap,
     bytes: Body,
-) -> Result<Response, Answer> {
-    let (id, admitted, epoch) = under_epoch(&agent, &id, &headers, Action::Settle)?;
-    let source = source(&admitted)?;
-    let ask: ResyncRequest = body(bytes, LARGEST_BODY).await?;
-    same(id, ask.identity.repository)?;
-    if let Some(fence) = ask.fence {
-        agent.epochs.settle(id, epoch, fence).await?;
+) -> Result<Response, RpcErrorResponse> {
+    let (id, verified, epoch) = authorize_with_epoch(&agent, &id, &headers, Action::RecoverPush)?;
+    let source = source(&verified)?;
+    let request: ResyncRequest = body(bytes, MAX_BODY_SIZE).await?;
+    check_same_repository(id, request.identity.repository)?;
+    if let Some(fence) = request.fence {
+        agent.epochs.fence_for_recovery(id, epoch, fence).await?;
     }
-    let writer = agent.epochs.push(id, epoch, Purpose::Settle, &agent.tasks.token()).await?;
-    let turn = turn(&agent.copies, "copies").await?;
+    let writer = agent.epochs.push(id, epoch, PushPurpose::Recover, &agent.tasks.token()).await?;
+    let permit = acquire_permit(&agent.transfer_permits, "copies").await?;
     let store = Arc::clone(&agent.store);
-    let held = (store.inventory.mark_writing(id), writer, turn);
-    Ok(long::lines(&agent.tasks, held.1.cancel.clone(), move |work| async move {
-        let _held = held;
-        content::resync(&store, id, &source, &ask, &work).await
+    let guards = (store.inventory.mark_writing(id), writer, permit);
+    Ok(operation::ndjson_stream(&agent.tasks, guards.1.cancel.clone(), move |work| async move {
+        let _held = guards;
+        storage::resync(&store, id, &source, &request, &work).await
     }))
 }
 
-fn under_epoch(
-    agent: &Agent,
+fn authorize_with_epoch(
+    agent: &AgentState,
     id: &str,
     headers: &HeaderMap,
     action: Action,
-) -> Result<(RepositoryId, Admitted, i64), Refusal> {
-    let id = repository(id)?;
-    let admitted = agent.admit(headers, action, Some(id))?;
-    let epoch = admitted.grant.epoch.ok_or_else(|| {
-        Refusal::new(RefusalCode::Forbidden, format!("a grant to {action} needs the push's epoch"))
+) -> Result<(RepositoryId, VerifiedGrant, i64), RpcError> {
+    let id = parse_repository_id(id)?;
+    let verified = agent.authorize(headers, action, Some(id))?;
+    let epoch = verified.grant.epoch.ok_or_else(|| {
+        RpcError::new(RpcErrorCode::Forbidden, format!("a {action} grant must include the push epoch"))
     })?;
-    Ok((id, admitted, epoch))
+    Ok((id, verified, epoch))
 }

@@ -1,19 +1,19 @@
-//! An agent as its callers see it: over a socket, with real grants, real git and real restarts.
+//! Black-box tests of the agent over a socket, with real grants, git processes and restarts.
 
 mod connections;
 mod contents;
 mod pushes;
 mod reads;
 mod roles;
-mod whole;
+mod end_to_end;
 
-use super::super::testing::{enrolment, grant, key, make_repository, part};
-use super::super::{AgentError, Listen, Options, SweepSettings, long, run};
+use super::super::testing::{credentials, grant, key, create_repository, component};
+use super::super::{AgentError, Listen, AgentOptions, InventoryScanSettings, operation, run};
 use super::*;
-use crate::agent::layout::Layout;
-use crate::model::grant::{End, Grant, Role};
+use crate::agent::layout::RootLayout;
+use crate::model::grant::{Endpoint, Grant, Role};
 use crate::model::wire::read::DEADLINE_HEADER;
-use crate::model::wire::{InventoryPage, PartsList, Progress, Status};
+use crate::model::wire::{InventoryPage, TrustedComponents, OperationProgress, AgentStatus};
 use reqwest::Method;
 use std::net::SocketAddr;
 use std::path::Path;
@@ -23,82 +23,82 @@ use tokio::task::JoinHandle;
 
 const ID: RepositoryId = RepositoryId(7);
 
-/// An agent that runs, named alpha.
-struct Running {
+/// A running agent named alpha.
+struct TestAgent {
     url: String,
     stop: CancellationToken,
-    ended: JoinHandle<Result<(), AgentError>>,
+    task: JoinHandle<Result<(), AgentError>>,
 }
 
-fn options(root: &Path) -> Options {
+fn options(root: &Path) -> AgentOptions {
     let any = Listen::At(SocketAddr::from(([127, 0, 0, 1], 0)));
-    let mut options = Options::new(enrolment("fleet", "alpha"), root, any);
-    options.sweep = SweepSettings { least: Duration::from_millis(50), ..SweepSettings::default() };
+    let mut options = AgentOptions::new(credentials("fleet", "alpha"), root, any);
+    options.sweep = InventoryScanSettings { min_period: Duration::from_millis(50), ..InventoryScanSettings::default() };
     options
 }
 
-#[allow(clippy::disallowed_methods, reason = "the test owns the task and waits for it")]
-async fn start(options: Options) -> Running {
+#[allow(clippy::disallowed_methods, reason = "the test owns and awaits the task")]
+async fn start(options: AgentOptions) -> TestAgent {
     let stop = CancellationToken::new();
     let (ready, address) = oneshot::channel();
     let stopped = stop.clone();
-    let ended =
+    let task =
         tokio::spawn(async move { run(options, stopped, |address| ready.send(address).unwrap()).await });
-    let url = format!("http://{}", address.await.expect("the agent starts"));
-    Running { url, stop, ended }
+    let url = format!("http://{}", address.await.expect("the agent should start"));
+    TestAgent { url, stop, task }
 }
 
-impl Running {
+impl TestAgent {
     async fn stop(self) {
         self.stop.cancel();
-        self.ended.await.unwrap().unwrap();
+        self.task.await.unwrap().unwrap();
     }
 
-    async fn ask(&self, method: Method, path: &str, grant: &Grant, body: &str) -> reqwest::Response {
+    async fn request(&self, method: Method, path: &str, grant: &Grant, body: &str) -> reqwest::Response {
         reqwest::Client::new()
             .request(method, format!("{}{path}", self.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.part)))
+            .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
             .body(body.to_owned())
             .send()
             .await
             .unwrap()
     }
 
-    async fn status(&self) -> Status {
+    async fn status(&self) -> AgentStatus {
         let grant = grant(Role::Controller, Action::Observe, None, "alpha");
-        self.ask(Method::GET, "/v1/status", &grant, "").await.json().await.unwrap()
+        self.request(Method::GET, "/v1/status", &grant, "").await.json().await.unwrap()
     }
 
     async fn inventory(&self) -> InventoryPage {
         let grant = grant(Role::Controller, Action::Observe, None, "alpha");
-        self.ask(Method::GET, "/v1/inventory", &grant, "").await.json().await.unwrap()
+        self.request(Method::GET, "/v1/inventory", &grant, "").await.json().await.unwrap()
     }
 }
 
-/// Waits for a condition, with an end.
-async fn until<T, F: Future<Output = Option<T>>>(mut look: impl FnMut() -> F) -> T {
+/// Polls a condition until it yields a value. Panics on timeout.
+async fn wait_for<T, F: Future<Output = Option<T>>>(mut poll: impl FnMut() -> F) -> T {
     let deadline = std::time::Instant::now() + Duration::from_secs(20);
     loop {
-        if let Some(found) = look().await {
+        if let Some(found) = poll().await {
             return found;
         }
-        assert!(std::time::Instant::now() < deadline, "it never came true");
+        assert!(std::time::Instant::now() < deadline, "timed out waiting for the condition");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 
 #[tokio::test]
-async fn status_tells_who_where_and_how_and_a_new_start_from_an_old_one() {
+async fn status_reports_identity_capacity_and_start_id() {
     let root = tempfile::tempdir().unwrap();
-    let agent = start(Options { capacity: Some(1 << 30), ..options(root.path()) }).await;
-    let first = until(async || {
+    let agent = start(AgentOptions { capacity: Some(1 << 30), ..options(root.path()) }).await;
+    let first = wait_for(async || {
         let status = agent.status().await;
         status.inventory_complete.then_some(status)
     })
     .await;
     assert_eq!((first.fileserver.as_str(), first.capacity, first.disk_used), ("alpha", 1 << 30, 0));
     assert!(first.disk_free > 0 && first.disk_free < 1 << 30);
-    assert_eq!(first.trouble, None);
+    assert_eq!(first.self_test_error, None);
     let other = start_error(options(root.path())).await;
     assert!(matches!(other, AgentError::RootInUse { .. }), "{other}");
     agent.stop().await;
@@ -108,46 +108,46 @@ async fn status_tells_who_where_and_how_and_a_new_start_from_an_old_one() {
     agent.stop().await;
 }
 
-async fn start_error(options: Options) -> AgentError {
+async fn start_error(options: AgentOptions) -> AgentError {
     let never = CancellationToken::new();
-    run(options, never, |_| panic!("it must not start")).await.unwrap_err()
+    run(options, never, |_| panic!("the agent must not start")).await.unwrap_err()
 }
 
 #[tokio::test]
-async fn what_keeps_an_agent_from_starting_is_told_by_kind() {
+async fn startup_errors_have_distinct_kinds() {
     let root = tempfile::tempdir().unwrap();
     start(options(root.path())).await.stop().await;
     let mut wrong = options(root.path());
-    wrong.enrolment = enrolment("fleet", "beta");
+    wrong.credentials = credentials("fleet", "beta");
     assert!(matches!(start_error(wrong).await, AgentError::WrongRoot { .. }));
     let taken = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
     let mut at_taken = options(&root.path().join("new"));
     at_taken.listen = Listen::At(taken.local_addr().unwrap());
     assert!(matches!(start_error(at_taken).await, AgentError::PortInUse { .. }));
-    assert!(!root.path().join("new").exists(), "nothing half-done");
+    assert!(!root.path().join("new").exists(), "the root must not be created");
     let mut not_an_agent = options(root.path());
-    not_an_agent.enrolment.part.role = Role::Worker;
-    assert!(matches!(start_error(not_an_agent).await, AgentError::Enrolment(_)));
+    not_an_agent.credentials.component.role = Role::Worker;
+    assert!(matches!(start_error(not_an_agent).await, AgentError::InvalidCredentials(_)));
 }
 
 #[tokio::test]
-async fn parts_that_a_controller_sends_are_believed_at_once() {
+async fn trusted_keys_update_takes_effect_immediately() {
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
-    let list = PartsList { parts: vec![part("controller", Role::Controller), part("new", Role::Router)] };
+    let list = TrustedComponents { components: vec![component("controller", Role::Controller), component("new", Role::Router)] };
     let configure = grant(Role::Controller, Action::Configure, None, "alpha");
     let body = serde_json::to_string(&list).unwrap();
-    assert_eq!(agent.ask(Method::PUT, "/v1/parts", &configure, &body).await.status(), 204);
-    assert_eq!(agent.status().await.parts_digest, list.digest());
+    assert_eq!(agent.request(Method::PUT, "/v1/parts", &configure, &body).await.status(), 204);
+    assert_eq!(agent.status().await.components_digest, list.digest());
     let worker = grant(Role::Worker, Action::Observe, None, "alpha");
-    assert_eq!(agent.ask(Method::GET, "/v1/status", &worker, "").await.status(), 403);
-    let new = Grant { part: "new".into(), ..grant(Role::Router, Action::Observe, None, "alpha") };
-    assert_eq!(agent.ask(Method::GET, "/v1/status", &new, "").await.status(), 200);
+    assert_eq!(agent.request(Method::GET, "/v1/status", &worker, "").await.status(), 403);
+    let new = Grant { component: "new".into(), ..grant(Role::Router, Action::Observe, None, "alpha") };
+    assert_eq!(agent.request(Method::GET, "/v1/status", &new, "").await.status(), 200);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn names_that_are_not_numbers_never_reach_the_disk() {
+async fn rejects_non_canonical_repository_ids() {
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
     let grant = grant(Role::Worker, Action::Read, Some(ID), "alpha");
@@ -155,31 +155,31 @@ async fn names_that_are_not_numbers_never_reach_the_disk() {
         ["..", "%2e%2e", "07", "+7", "7.git", "0", "-1", "7%00", "99999999999999999999", "7%2f..", "x"]
     {
         let path = format!("/v1/repositories/{name}/references");
-        let status = agent.ask(Method::GET, &path, &grant, "").await.status();
+        let status = agent.request(Method::GET, &path, &grant, "").await.status();
         assert_eq!(status, 404, "{name}");
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn the_inventory_notices_damage_while_the_agent_serves() {
+async fn inventory_detects_changes_while_serving() {
     let root = tempfile::tempdir().unwrap();
-    let layout = Layout::new(root.path());
+    let layout = RootLayout::new(root.path());
     start(options(root.path())).await.stop().await;
-    make_repository(&layout.repository(ID));
+    create_repository(&layout.repository(ID));
     let agent = start(options(root.path())).await;
-    let found = until(async || agent.inventory().await.entries.pop()).await;
-    assert!(found.present && found.changed, "nobody's doing: {found:?}");
+    let found = wait_for(async || agent.inventory().await.entries.pop()).await;
+    assert!(found.present && found.changed, "an unknown replica should be flagged: {found:?}");
     std::fs::remove_dir_all(layout.repository(ID)).unwrap();
-    until(async || agent.inventory().await.entries.pop().filter(|entry| !entry.present)).await;
+    wait_for(async || agent.inventory().await.entries.pop().filter(|entry| !entry.present)).await;
     agent.stop().await;
 }
 
-/// Runs the machine's git as a reader of the agent.
-async fn git(agent: &Running, grant: &Grant, arguments: &[&str], settings: &[&str]) -> std::process::Output {
+/// Runs the system git as a client of the agent.
+async fn git(agent: &TestAgent, grant: &Grant, arguments: &[&str], settings: &[&str]) -> std::process::Output {
     let mut command = Command::new("git");
     command.env("GIT_CONFIG_GLOBAL", "/dev/null").env("GIT_CONFIG_NOSYSTEM", "1");
-    let header = format!("http.extraHeader={GRANT_HEADER}: {}", grant.sign(&key(&grant.part)));
+    let header = format!("http.extraHeader={GRANT_HEADER}: {}", grant.sign(&key(&grant.component)));
     command.args(["-c", &header]);
     for setting in settings {
         command.args(["-c", setting]);
@@ -190,25 +190,25 @@ async fn git(agent: &Running, grant: &Grant, arguments: &[&str], settings: &[&st
 }
 
 #[tokio::test]
-async fn git_clones_under_every_protocol_and_fetches_with_a_packed_request() {
+async fn clones_with_every_protocol_version() {
     let root = tempfile::tempdir().unwrap();
-    let layout = Layout::new(root.path());
+    let layout = RootLayout::new(root.path());
     start(options(root.path())).await.stop().await;
-    make_repository(&layout.repository(ID));
+    create_repository(&layout.repository(ID));
     for number in 0..200 {
         let name = format!("refs/heads/many-{number}");
-        let here = format!("--git-dir={}", layout.repository(ID).display());
-        // Each a commit of its own, so that the request names each.
-        let tree = Command::new("git").args([&here, "rev-parse", "main^{tree}"]).output().unwrap().stdout;
+        let git_dir = format!("--git-dir={}", layout.repository(ID).display());
+        // Use distinct commits so that the request has a `want` for each.
+        let tree = Command::new("git").args([&git_dir, "rev-parse", "main^{tree}"]).output().unwrap().stdout;
         let tree = String::from_utf8(tree).unwrap();
         let commit = Command::new("git")
-            .args(["-c", "user.name=n", "-c", "user.email=e@localhost", &here, "commit-tree", tree.trim()])
+            .args(["-c", "user.name=n", "-c", "user.email=e@localhost", &git_dir, "commit-tree", tree.trim()])
             .args(["-m", &name])
             .output()
             .unwrap();
         let commit = String::from_utf8(commit.stdout).unwrap();
         assert!(
-            Command::new("git").args([&here, "update-ref", &name, commit.trim()]).status().unwrap().success()
+            Command::new("git").args([&git_dir, "update-ref", &name, commit.trim()]).status().unwrap().success()
         );
     }
     let agent = start(options(root.path())).await;
@@ -221,113 +221,113 @@ async fn git_clones_under_every_protocol_and_fetches_with_a_packed_request() {
         let heads = std::fs::read_to_string(to.join("packed-refs")).unwrap();
         assert_eq!(heads.matches("refs/heads/").count(), 202, "{version}");
     }
-    assert_eq!(until(async || (agent.status().await.processes == 0).then_some(0)).await, 0);
+    assert_eq!(wait_for(async || (agent.status().await.processes == 0).then_some(0)).await, 0);
     let other = Grant { repository: Some(RepositoryId(8)), ..read };
     assert!(!git(&agent, &other, &["ls-remote", "URL"], &[]).await.status.success());
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_destination_reads_from_its_source_under_the_worker_s_repair_grant() {
+async fn destination_reads_from_source_with_repair_grant() {
     let root = tempfile::tempdir().unwrap();
     start(options(root.path())).await.stop().await;
-    make_repository(&Layout::new(root.path()).repository(ID));
+    create_repository(&RootLayout::new(root.path()).repository(ID));
     let agent = start(options(root.path())).await;
-    let source = Some(End { name: "alpha".into(), url: agent.url.clone() });
-    let shown = Grant { source, epoch: Some(3), ..grant(Role::Worker, Action::Repair, Some(ID), "beta") };
-    assert!(git(&agent, &shown, &["ls-remote", "URL"], &[]).await.status.success());
-    let elsewhere = Grant { source: None, ..shown };
-    assert!(!git(&agent, &elsewhere, &["ls-remote", "URL"], &[]).await.status.success());
+    let source = Some(Endpoint { name: "alpha".into(), url: agent.url.clone() });
+    let repair_grant = Grant { source, epoch: Some(3), ..grant(Role::Worker, Action::Repair, Some(ID), "beta") };
+    assert!(git(&agent, &repair_grant, &["ls-remote", "URL"], &[]).await.status.success());
+    let without_source = Grant { source: None, ..repair_grant };
+    assert!(!git(&agent, &without_source, &["ls-remote", "URL"], &[]).await.status.success());
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_git_that_fails_is_an_error_and_has_the_copy_flagged() {
+async fn git_failure_returns_error_and_flags_replica() {
     let root = tempfile::tempdir().unwrap();
-    let layout = Layout::new(root.path());
+    let layout = RootLayout::new(root.path());
     start(options(root.path())).await.stop().await;
-    make_repository(&layout.repository(ID));
+    create_repository(&layout.repository(ID));
     let agent = start(options(root.path())).await;
-    until(async || agent.status().await.inventory_complete.then_some(())).await;
+    wait_for(async || agent.status().await.inventory_complete.then_some(())).await;
     std::fs::write(layout.repository(ID).join("packed-refs"), "neither name nor object\n").unwrap();
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
     let path = "/v1/repositories/7/git/info/refs?service=git-upload-pack";
-    let response = agent.ask(Method::GET, path, &read, "").await;
+    let response = agent.request(Method::GET, path, &read, "").await;
     assert_eq!(response.status(), 500);
-    let refusal: Refusal = response.json().await.unwrap();
-    assert!(refusal.code == RefusalCode::Damaged && refusal.message.contains("packed-refs"), "{refusal}");
+    let error: RpcError = response.json().await.unwrap();
+    assert!(error.code == RpcErrorCode::Corrupt && error.message.contains("packed-refs"), "{error}");
     assert!(agent.inventory().await.entries[0].changed);
-    let pushed = agent.ask(Method::GET, &path.replace("upload", "receive"), &read, "").await;
+    let pushed = agent.request(Method::GET, &path.replace("upload", "receive"), &read, "").await;
     assert_eq!(pushed.status(), 400);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_copy_that_the_disk_does_not_give_is_damaged() {
+async fn unreadable_replica_is_corrupt() {
     let root = tempfile::tempdir().unwrap();
-    let refs = Layout::new(root.path()).repository(ID).join("refs");
+    let refs = RootLayout::new(root.path()).repository(ID).join("refs");
     start(options(root.path())).await.stop().await;
     std::fs::create_dir_all(refs.parent().unwrap()).unwrap();
     std::os::unix::fs::symlink(&refs, &refs).unwrap();
     let agent = start(options(root.path())).await;
     let verify = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Verify, Some(ID), "alpha") };
     let path = "/v1/repositories/7/verify";
-    let refusal: Refusal =
-        agent.ask(Method::POST, path, &verify, r#"{"fence":null}"#).await.json().await.unwrap();
-    assert_eq!(refusal.code, RefusalCode::Damaged, "{refusal}");
+    let error: RpcError =
+        agent.request(Method::POST, path, &verify, r#"{"fence":null}"#).await.json().await.unwrap();
+    assert_eq!(error.code, RpcErrorCode::Corrupt, "{error}");
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn an_old_epoch_is_refused_before_anything_is_done_also_after_a_restart() {
+async fn rejects_stale_epoch_after_restart() {
     let root = tempfile::tempdir().unwrap();
     start(options(root.path())).await.stop().await;
-    let epochs = Epochs::new(Layout::new(root.path()));
+    let epochs = EpochRegistry::new(RootLayout::new(root.path()));
     drop(epochs.write(ID, Some(9), &CancellationToken::new()).await.unwrap());
     let agent = start(options(root.path())).await;
     let old = Grant { epoch: Some(8), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
     let path = "/v1/repositories/7/quarantine";
-    let response = agent.ask(Method::POST, path, &old, r#"{"reason":"test"}"#).await;
+    let response = agent.request(Method::POST, path, &old, r#"{"reason":"test"}"#).await;
     assert_eq!(response.status(), 409);
-    assert_eq!(response.json::<Refusal>().await.unwrap().code, RefusalCode::OldEpoch);
+    assert_eq!(response.json::<RpcError>().await.unwrap().code, RpcErrorCode::StaleEpoch);
     let none = Grant { epoch: None, ..old };
-    assert_eq!(agent.ask(Method::POST, path, &none, r#"{"reason":"test"}"#).await.status(), 403);
+    assert_eq!(agent.request(Method::POST, path, &none, r#"{"reason":"test"}"#).await.status(), 403);
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_request_that_comes_too_late_is_refused_before_any_work() {
+async fn rejects_expired_deadline() {
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
     let refs = format!("{}/v1/repositories/{ID}/git/info/refs?service=git-upload-pack", agent.url);
-    for (left, status, code) in [
-        ("0", 503, RefusalCode::Expired),
-        ("soon", 400, RefusalCode::BadRequest),
-        ("900", 404, RefusalCode::NotFound),
+    for (remaining, status, code) in [
+        ("0", 503, RpcErrorCode::Expired),
+        ("soon", 400, RpcErrorCode::BadRequest),
+        ("900", 404, RpcErrorCode::NotFound),
     ] {
-        let request = reqwest::Client::new().get(&refs).header(DEADLINE_HEADER, left);
-        let response = request.header(GRANT_HEADER, read.sign(&key(&read.part))).send().await.unwrap();
-        assert_eq!(response.status(), status, "{left}");
-        assert_eq!(response.json::<Refusal>().await.unwrap().code, code, "{left}");
+        let request = reqwest::Client::new().get(&refs).header(DEADLINE_HEADER, remaining);
+        let response = request.header(GRANT_HEADER, read.sign(&key(&read.component))).send().await.unwrap();
+        assert_eq!(response.status(), status, "{remaining}");
+        assert_eq!(response.json::<RpcError>().await.unwrap().code, code, "{remaining}");
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_caller_that_hangs_up_ends_its_work_over_http_1() {
+async fn http1_disconnect_cancels_operation() {
     let tasks = Shutdown::new();
-    let (told, mut events) = mpsc::channel(2);
+    let (sender, mut events) = mpsc::channel(2);
     let owner = tasks.clone();
     let routes = Router::new().route(
         "/work",
         post(async move || {
-            long::lines::<u8, _, _>(&owner, CancellationToken::new(), move |work| async move {
-                told.send("began").await.unwrap();
-                (work.progress)(Progress { phase: "working".into(), bytes: 1, total: 2 });
+            operation::ndjson_stream::<u8, _, _>(&owner, CancellationToken::new(), move |work| async move {
+                sender.send("began").await.unwrap();
+                (work.progress)(OperationProgress { phase: "working".into(), bytes: 1, total: 2 });
                 work.cancel.cancelled().await;
-                told.send("ended").await.unwrap();
-                Err(Refusal::new(RefusalCode::Cancelled, "the caller hung up"))
+                sender.send("ended").await.unwrap();
+                Err(RpcError::new(RpcErrorCode::Cancelled, "the caller disconnected"))
             })
         }),
     );
@@ -337,7 +337,7 @@ async fn a_caller_that_hangs_up_ends_its_work_over_http_1() {
     tasks.spawn_once(async move {
         let (stream, _) = listener.accept().await.unwrap();
         let permit = Arc::new(Semaphore::new(1)).acquire_owned().await.unwrap();
-        connection(stream, routes, permit, HEAD_WITHIN, accept.token()).await;
+        connection(stream, routes, permit, HEADER_TIMEOUT, accept.token()).await;
     });
     let client = reqwest::Client::new();
     let mut response = client.post(url).send().await.unwrap();
@@ -350,42 +350,42 @@ async fn a_caller_that_hangs_up_ends_its_work_over_http_1() {
 }
 
 #[tokio::test]
-async fn a_reader_that_takes_nothing_leaves_no_git_behind_after_ten_seconds() {
+async fn stalled_reader_terminates_git() {
     let root = tempfile::tempdir().unwrap();
-    let layout = Layout::new(root.path());
+    let layout = RootLayout::new(root.path());
     start(options(root.path())).await.stop().await;
     let repository = layout.repository(ID);
-    make_repository(&repository);
-    // More than all buffers on the way take, and nothing that can be packed.
-    let mut chance = blake3::Hasher::new().finalize_xof();
+    create_repository(&repository);
+    // Incompressible data that exceeds all buffers on the path.
+    let mut random = blake3::Hasher::new().finalize_xof();
     let mut bytes = vec![0; 40 << 20];
-    chance.fill(&mut bytes);
+    random.fill(&mut bytes);
     let file = root.path().join("large");
     std::fs::write(&file, bytes).unwrap();
-    let here = format!("--git-dir={}", repository.display());
-    let blob = Command::new("git").args([&here, "hash-object", "-w"]).arg(file).output().unwrap().stdout;
+    let git_dir = format!("--git-dir={}", repository.display());
+    let blob = Command::new("git").args([&git_dir, "hash-object", "-w"]).arg(file).output().unwrap().stdout;
     let blob = String::from_utf8(blob).unwrap();
     let blob = blob.trim();
-    let tagged = Command::new("git").args([&here, "update-ref", "refs/tags/large", blob]).status().unwrap();
+    let tagged = Command::new("git").args([&git_dir, "update-ref", "refs/tags/large", blob]).status().unwrap();
     assert!(tagged.success());
-    // Packed as it is, so that serving it is copying.
+    // Store the blob uncompressed so that serving it only copies bytes.
     let packed = Command::new("git")
-        .args([&here, "-c", "pack.compression=0", "repack", "-q", "-a", "-d", "-F", "--window=0"])
+        .args([&git_dir, "-c", "pack.compression=0", "repack", "-q", "-a", "-d", "-F", "--window=0"])
         .status();
     assert!(packed.unwrap().success());
     let agent = start(options(root.path())).await;
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    let asked = reqwest::Client::new()
+    let request = reqwest::Client::new()
         .post(format!("{}/v1/repositories/{ID}/git/git-upload-pack", agent.url))
-        .header(GRANT_HEADER, read.sign(&key(&read.part)))
+        .header(GRANT_HEADER, read.sign(&key(&read.component)))
         .header("content-type", "application/x-git-upload-pack-request")
         .body(format!("0032want {blob}\n00000009done\n"));
-    let response = asked.send().await.unwrap();
+    let response = request.send().await.unwrap();
     assert_eq!(response.status(), 200);
-    let began = std::time::Instant::now();
-    assert!(agent.status().await.processes > 0, "git waits for its reader");
-    until(async || (agent.status().await.processes == 0).then_some(())).await;
-    assert!(began.elapsed() < Duration::from_secs(15), "{:?}", began.elapsed());
+    let started = std::time::Instant::now();
+    assert!(agent.status().await.processes > 0, "git should be blocked on the reader");
+    wait_for(async || (agent.status().await.processes == 0).then_some(())).await;
+    assert!(started.elapsed() < Duration::from_secs(15), "{:?}", started.elapsed());
     drop(response);
     agent.stop().await;
 }

@@ -65,7 +65,8 @@ impl OutputScanner {
 
     /// Classifies a non-zero exit that followed the scanned output.
     pub(super) fn failure_kind(&self, service: ReadService) -> FailureKind {
-        // upload-archive opens the side band before it parses the request; upload-pack opens it afterwards.
+        // upload-archive opens the side band before it parses the request; upload-pack opens it
+        // afterwards.
         let accepted = if service == ReadService::UploadArchive { Phase::Data } else { Phase::SideBand };
         if self.phase >= accepted {
             FailureKind::Transfer
@@ -76,8 +77,8 @@ impl OutputScanner {
         }
     }
 
-    /// Builds a packet that makes the client print `reason` and fail. Returns `None` if git already sent an error or
-    /// the output does not end at a packet boundary.
+    /// Builds a packet that makes the client print `reason` and fail. Returns `None` if git already
+    /// sent an error or the output does not end at a packet boundary.
     pub(super) fn error_packet(&self, reason: &str) -> Option<Bytes> {
         if self.error_sent || self.skip > 0 || !self.prefix.is_empty() {
             return None;

@@ -1,11 +1,12 @@
 //! Background read tests, for failures that either the request or the replica may have caused.
 //!
-//! A read test packs the whole replica with no client input and discards the output. A replica that fails it is
-//! flagged for verification. A replica that passes gets no finding and occupies no repair slot.
+//! A read test packs the whole replica with no client input and discards the output. A replica that
+//! fails it is flagged for verification. A replica that passes gets no finding and occupies no
+//! repair slot.
 
 use super::EXIT_TIMEOUT;
-use crate::agent::content;
-use crate::agent::store::Store;
+use crate::agent::storage;
+use crate::agent::store::ReplicaStore;
 use crate::model::id::RepositoryId;
 use crate::shutdown::Shutdown;
 use std::collections::HashSet;
@@ -17,10 +18,12 @@ use tokio_util::sync::CancellationToken;
 /// Maximum number of queued replicas. Others wait for their next failure or scrub.
 const MAX_QUEUED: usize = 1_000;
 const TIMEOUT: Duration = Duration::from_mins(30);
-/// Idle time after a test that found no fault, as a multiple of its duration. Limits the load that clients can cause.
+/// Idle time after a test that found no fault, as a multiple of its duration. Limits the load that
+/// clients can cause.
 const IDLE_FACTOR: u32 = 4;
-/// The first command walks the history. The second inflates every reachable object, because git does not check the
-/// bytes that it reuses from a pack. Neither depends on a particular pack, so a repack need not wait for them.
+/// The first command walks the history. The second inflates every reachable object, because git
+/// does not check the bytes that it reuses from a pack. Neither depends on a particular pack, so a
+/// repack need not wait for them.
 const COMMANDS: [&str; 2] = [
     "rev-list --all --objects --quiet",
     "-c pack.allowPackReuse=false pack-objects --all --stdout --quiet --window=0 --no-reuse-object --compression=0",
@@ -37,7 +40,7 @@ impl ReadTests {
     /// Queues a test unless the replica is already queued or the queue is full.
     pub(in crate::agent) fn schedule(
         self: &Arc<Self>,
-        store: &Arc<Store>,
+        store: &Arc<ReplicaStore>,
         tasks: &Shutdown,
         id: RepositoryId,
     ) {
@@ -51,7 +54,7 @@ impl ReadTests {
         });
     }
 
-    async fn run(&self, store: &Store, id: RepositoryId, cancel: &CancellationToken) {
+    async fn run(&self, store: &ReplicaStore, id: RepositoryId, cancel: &CancellationToken) {
         let _running = self.running.lock().await;
         self.queued().remove(&id);
         let started = Instant::now();
@@ -75,11 +78,11 @@ impl ReadTests {
 
 /// Returns git's error message if git cannot read the replica.
 async fn find_fault(
-    store: &Store,
+    store: &ReplicaStore,
     id: RepositoryId,
     cancel: &CancellationToken,
 ) -> anyhow::Result<Option<String>> {
-    let path = content::directory(store, id).await?;
+    let path = storage::directory(store, id).await?;
     for command in COMMANDS {
         let mut git = store.git.command(Some(&path), command.split(' ').map(Into::into).collect()).spawn()?;
         git.stdin = None;
@@ -88,8 +91,8 @@ async fn find_fault(
         }
         let exit = git.finish(EXIT_TIMEOUT, cancel).await?;
         if !exit.ok() {
-            anyhow::ensure!(!exit.was_starved(), "git ran out of resources: {}", exit.words());
-            return Ok(Some(exit.words()));
+            anyhow::ensure!(!exit.ran_out_of_resources(), "git ran out of resources: {}", exit.error_message());
+            return Ok(Some(exit.error_message()));
         }
     }
     Ok(None)

@@ -2,7 +2,7 @@
 
 use super::packet_length;
 use crate::agent::git::Git;
-use crate::body::{ByteStream, drain, unless_silent};
+use crate::body::{ByteStream, drain, with_idle_timeout};
 use axum::body::Body;
 use flate2::write::GzDecoder;
 use futures::StreamExt as _;
@@ -18,7 +18,7 @@ const MAX_REQUEST: usize = 128 << 20;
 /// Maximum size in bytes of a request that is recorded for validation.
 const MAX_RECORDED: usize = 1 << 20;
 /// Bytes decompressed at a time. They expand by a factor of about 1,000 at most.
-const PIECE: usize = 4 * 1024;
+const CHUNK_SIZE: usize = 4 * 1024;
 /// Maximum pause in a request body. Longer than the router's limit for its client.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(15);
 const VALIDATION_TIMEOUT: Duration = Duration::from_secs(2);
@@ -34,13 +34,14 @@ pub(super) enum BodyError {
     Gzip,
 }
 
-/// Writes the decoded request to git and closes git's input. Returns the request unless it exceeds [`MAX_RECORDED`].
+/// Writes the decoded request to git and closes git's input. Returns the request unless it exceeds
+/// [`MAX_RECORDED`].
 pub(super) async fn feed(
     body: Body,
     gzip: bool,
     stdin: impl AsyncWrite + Unpin,
 ) -> Result<Option<Vec<u8>>, BodyError> {
-    let mut blocks = unless_silent(body.into_data_stream(), RECEIVE_TIMEOUT);
+    let mut blocks = with_idle_timeout(body.into_data_stream(), RECEIVE_TIMEOUT);
     let result = copy(&mut blocks, gzip, stdin, MAX_REQUEST).await;
     // Closing a connection with unread input resets it, and the caller would lose the response.
     drain(blocks).await;
@@ -56,15 +57,15 @@ async fn copy(
     let mut decoder = gzip.then(|| GzDecoder::new(Vec::new()));
     let (mut recorded, mut size) = (Vec::new(), 0);
     while let Some(block) = blocks.next().await {
-        for piece in block.map_err(|_| BodyError::Incomplete)?.chunks(PIECE) {
+        for chunk in block.map_err(|_| BodyError::Incomplete)?.chunks(CHUNK_SIZE) {
             let plain = match &mut decoder {
-                None => piece.to_vec(),
+                None => chunk.to_vec(),
                 Some(decoder) => {
-                    decoder.write_all(piece).map_err(|_| BodyError::Gzip)?;
+                    decoder.write_all(chunk).map_err(|_| BodyError::Gzip)?;
                     std::mem::take(decoder.get_mut())
                 }
             };
-            size += plain.len().max(piece.len());
+            size += plain.len().max(chunk.len());
             if size > limit {
                 return Err(BodyError::TooLarge);
             }
@@ -83,10 +84,11 @@ async fn copy(
     Ok((size <= MAX_RECORDED).then_some(recorded))
 }
 
-/// Returns `true` if the request provably fails on every replica: it is not a sequence of pkt-lines, or its
-/// `deepen-since` excludes every wanted commit. `false` means unknown.
+/// Returns `true` if the request provably fails on every replica: it is not a sequence of
+/// pkt-lines, or its `deepen-since` excludes every wanted commit. `false` means unknown.
 ///
-/// This only saves tries on other replicas. It runs after git has failed, so it cannot reject a request git accepts.
+/// This only avoids retries on other replicas. It runs after git has failed, so it cannot reject a
+/// request that git accepts.
 pub(super) async fn is_invalid(
     git: &Git,
     replica: &Path,

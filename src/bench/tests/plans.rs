@@ -1,61 +1,62 @@
-//! How the engines answer each statement of `database/` and each shipped goal: by an index, and never by reading a table
-//! whole that grows with the fleet.
+//! Checks that every statement in `database/` and every built-in goal uses an index and never fully
+//! scans a table that grows with the fleet.
 //!
-//! `plans.txt` keeps SQLite's plans, which are the same on every machine. A text that stayed must keep its plan, whatever
-//! happens to indexes; one that is new or changed is judged by the rule alone until the file is written anew:
-//! `INSTA_UPDATE=always cargo test --lib plans::`. On PostgreSQL a plan depends on what there is, so there is a fleet.
+//! `plans.txt` is a snapshot of SQLite's plans, which are the same on every machine. An unchanged
+//! statement must keep its plan, even if indexes change. New or changed statements are only checked
+//! for full scans until the snapshot is updated with `INSTA_UPDATE=always cargo test --lib
+//! plans::`. PostgreSQL plans depend on the data, so that test creates a fleet.
 
 use crate::database::Engine;
-use crate::database::sample::{self, Sample};
-use crate::database::scratch::Scratch;
+use crate::database::synthetic_fleet::{self, SyntheticFleet};
+use crate::database::scratch::ScratchDatabase;
 use crate::database::tests::postgres;
 use crate::database::tests::statements::{Statement, statements};
-use crate::goal::session::Source;
-use crate::goal::shipped;
+use crate::goal::session::GoalEvaluator;
+use crate::goal::builtin;
 use sqlx::{Connection as _, Executor as _, PgConnection, Row as _, SqliteConnection};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
 
-/// Tables that grow with the fleet, or with time.
-const LARGE: [&str; 5] = ["repositories", "replicas", "findings", "attempt_history", "finding_history"];
+/// Tables that grow with the fleet or over time.
+const LARGE_TABLES: [&str; 5] = ["repositories", "replicas", "findings", "attempt_history", "finding_history"];
 
-/// Those that may read one whole, by the beginnings of their names, and why.
-const MAY: &[(&str, &str)] = &[
-    ("crowd::", "makes a fleet for tests"),
-    ("sample::", "makes a fleet for measuring, or watches a measurement"),
-    ("drains::blockers", "asked by a person who empties a fileserver: looks through what waits"),
-    ("goals::close", "findings of goals whose files are gone: they may be all that there are"),
+/// Label prefixes of statements that may do a full scan, with the reason.
+const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
+    ("crowd::", "creates test data"),
+    ("sample::", "creates or monitors a benchmark fleet"),
+    ("drains::blockers", "run on demand during a drain; reads the waiting findings"),
+    ("goals::close", "closes the findings of removed goals, which may be all findings"),
     (
         "goal disks-balance",
-        "a window of what the fullest hold, which is most of a small fleet; and the last number",
+        "reads a window of the fullest fileservers, which is most of a small fleet, and the highest ID",
     ),
-    ("happenings::opened", "the newest findings, up to a bound"),
-    ("history::", "batches of a bound that no plan for all bounds knows"),
+    ("happenings::opened", "reads a limited number of the newest findings"),
+    ("history::", "batches use a limit that the generic plan does not know"),
     ("report::backlog::by_fileserver", "counts the backlog"),
     ("report::backlog::counts", "counts the backlog"),
-    ("report::backlog::ids", "the findings that a person chose, page by page"),
-    ("report::story::closed, of a fileserver", "from the newest on, until there are enough"),
-    ("report::story::ended, of a fileserver", "from the newest on, until there are enough"),
-    ("repositories::page_behind", "suspects that lack copies: counts those of each"),
-    ("stops::count", "asked by a person: every repository of a fileserver"),
-    ("suspects::populations", "the audit counts all, once a pass"),
-    ("suspects::upper_bound", "the end of a slice: so many ids on, and nothing but ids"),
+    ("report::backlog::ids", "pages through the findings that an operator selected"),
+    ("report::story::closed, of a fileserver", "reads newest first, up to a limit"),
+    ("report::story::ended, of a fileserver", "reads newest first, up to a limit"),
+    ("repositories::page_behind", "counts the replicas of each under-replicated candidate"),
+    ("stops::count", "run on demand; reads every repository of a fileserver"),
+    ("suspects::populations", "the background scan counts everything once per pass"),
+    ("suspects::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
 ];
 
-/// An index that has a condition, and all the same holds nearly every row.
-const NEARLY_WHOLE: &str = "findings_by_urgency";
+/// A partial index that nevertheless covers almost every row.
+const NEARLY_COMPLETE_INDEX: &str = "findings_by_urgency";
 
-fn may(label: &str) -> bool {
-    MAY.iter().any(|(beginning, _)| label.starts_with(beginning))
+fn may_scan(label: &str) -> bool {
+    FULL_SCAN_ALLOWLIST.iter().any(|(prefix, _)| label.starts_with(prefix))
 }
 
-/// Under which names a statement reads large tables.
+/// Returns the names and aliases under which a statement reads large tables.
 fn large_names(text: &str) -> BTreeSet<String> {
     let words: Vec<&str> =
         text.split(|c: char| !(c.is_alphanumeric() || c == '_')).filter(|word| !word.is_empty()).collect();
     let mut names = BTreeSet::new();
-    for (index, table) in words.iter().enumerate().filter(|(_, word)| LARGE.contains(word)) {
-        // Columns have such names, too.
+    for (index, table) in words.iter().enumerate().filter(|(_, word)| LARGE_TABLES.contains(word)) {
+        // Skip columns with the same name.
         if index == 0 || !["FROM", "JOIN", "INTO", "UPDATE"].contains(&words[index - 1]) {
             continue;
         }
@@ -66,33 +67,33 @@ fn large_names(text: &str) -> BTreeSet<String> {
     names
 }
 
-/// How a plan tells that rows are read from some number on to the last: a bound on the answer is none on them, where a
-/// join leaves few.
-const ONWARD: [&str; 3] = ["(id>?)", "(repository_id>?)", "(rowid>?)"];
+/// Plan markers for an open-ended ID range. A `LIMIT` does not bound such a scan if a join discards
+/// most rows.
+const OPEN_RANGES: [&str; 3] = ["(id>?)", "(repository_id>?)", "(rowid>?)"];
 
-/// Whether a step of SQLite's plan reads a large table whole: all rows, or an index that holds all, or either from some
-/// number on.
-fn reads_whole(step: &str, names: &BTreeSet<String>, partial: &BTreeSet<String>) -> bool {
+/// Whether a step of an SQLite plan fully scans a large table or a complete index, including
+/// open-ended ID ranges.
+fn is_full_scan(step: &str, names: &BTreeSet<String>, partial: &BTreeSet<String>) -> bool {
     let mut words = step.split(' ');
-    let how = words.next();
+    let mode = words.next();
     let large = words.next().is_some_and(|name| names.contains(name));
-    let whole = match how {
+    let full_scan = match mode {
         Some("SCAN") => true,
-        Some("SEARCH") => words.next_back().is_some_and(|range| ONWARD.contains(&range)),
+        Some("SEARCH") => words.next_back().is_some_and(|range| OPEN_RANGES.contains(&range)),
         _ => false,
     };
-    large && whole && !words.next_back().is_some_and(|index| partial.contains(index) && index != NEARLY_WHOLE)
+    large && full_scan && !words.next_back().is_some_and(|index| partial.contains(index) && index != NEARLY_COMPLETE_INDEX)
 }
 
 #[test]
-fn reading_from_a_number_on_is_reading_whole() {
+fn open_ended_range_is_a_full_scan() {
     let names = BTreeSet::from(["r".to_owned()]);
     let partial = BTreeSet::from(["replicas_not_live".to_owned()]);
-    let whole = |step: &str| reads_whole(step, &names, &partial);
-    assert!(whole("SCAN r") && whole("SEARCH r USING PRIMARY KEY (repository_id>?)"));
-    assert!(!whole("SCAN f") && !whole("SCAN r USING COVERING INDEX replicas_not_live"));
-    assert!(!whole("SEARCH r USING INDEX replicas_not_live (repository_id>?)"));
-    assert!(!whole("SEARCH r USING INDEX replicas_by_fileserver (fileserver_id=? AND repository_id>?)"));
+    let full_scan = |step: &str| is_full_scan(step, &names, &partial);
+    assert!(full_scan("SCAN r") && full_scan("SEARCH r USING PRIMARY KEY (repository_id>?)"));
+    assert!(!full_scan("SCAN f") && !full_scan("SCAN r USING COVERING INDEX replicas_not_live"));
+    assert!(!full_scan("SEARCH r USING INDEX replicas_not_live (repository_id>?)"));
+    assert!(!full_scan("SEARCH r USING INDEX replicas_by_fileserver (fileserver_id=? AND repository_id>?)"));
 }
 
 fn digest(text: &str) -> String {
@@ -101,33 +102,33 @@ fn digest(text: &str) -> String {
 
 type Plans = BTreeMap<String, Vec<String>>;
 
-/// Holds the plans against those that are kept, or writes them.
-fn hold(plans: &Plans) {
+/// Compares the plans with the snapshot, or updates it.
+fn assert_snapshot(plans: &Plans) {
     let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/bench/tests/plans.txt");
-    if std::env::var("INSTA_UPDATE").is_ok_and(|how| how == "always") {
+    if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
         let mut text = String::new();
         for (name, steps) in plans {
             let _ = writeln!(text, "{name}\n  {}\n", steps.join("\n  "));
         }
         std::fs::write(path, text).expect("written");
     }
-    let text = std::fs::read_to_string(path).expect("the plans that are kept");
+    let text = std::fs::read_to_string(path).expect("the plan snapshot");
     let block = |block: &str| {
         let mut lines =
             block.lines().map(|line| line.trim_start().to_owned()).filter(|line| !line.is_empty());
         Some((lines.next()?, lines.collect::<Vec<_>>()))
     };
-    let kept: Plans = text.split("\n\n").filter_map(block).collect();
-    let known = plans.iter().filter_map(|(name, steps)| Some((name, steps, kept.get(name)?)));
-    assert!(known.clone().count() > plans.len() / 2, "most texts are new: write the plans anew");
-    let others: Vec<_> = known.filter(|(_, steps, before)| steps != before).collect();
-    assert!(others.is_empty(), "other plans than before (name, now, before): {others:#?}");
+    let snapshot: Plans = text.split("\n\n").filter_map(block).collect();
+    let known = plans.iter().filter_map(|(name, steps)| Some((name, steps, snapshot.get(name)?)));
+    assert!(known.clone().count() > plans.len() / 2, "most statements are new: update the plan snapshot");
+    let changed: Vec<_> = known.filter(|(_, steps, before)| steps != before).collect();
+    assert!(changed.is_empty(), "plans changed (name, new, old): {changed:#?}");
 }
 
 #[tokio::test]
-#[allow(clippy::disallowed_types, reason = "texts of the database's room, read from its sources")]
-async fn nothing_reads_a_large_table_whole_on_sqlite_and_plans_stay() {
-    let scratch = Scratch::sqlite().await.expect("a scratch database");
+#[allow(clippy::disallowed_types, reason = "statements are extracted from the database module's source")]
+async fn no_full_scans_and_stable_plans_on_sqlite() {
+    let scratch = ScratchDatabase::sqlite().await.expect("a scratch database");
     let path = scratch.url().replace("sqlite:", "sqlite://");
     let mut connection = SqliteConnection::connect(&path).await.expect("a connection");
     let partial = "SELECT name FROM sqlite_schema WHERE type = 'index' AND sql LIKE '% WHERE %'";
@@ -135,42 +136,42 @@ async fn nothing_reads_a_large_table_whole_on_sqlite_and_plans_stay() {
     let partial: BTreeSet<_> = partial.into_iter().collect();
     let views = "SELECT name, sql FROM sqlite_schema WHERE type = 'view'";
     let views: Vec<(String, String)> = sqlx::query_as(views).fetch_all(&mut connection).await.expect("views");
-    let (mut plans, mut broken) = (Plans::new(), Vec::new());
-    for one in statements().into_iter().filter(|one| one.is_for(Engine::Sqlite)) {
-        if one.makes_a_table() {
-            connection.execute(sqlx::AssertSqlSafe(one.text)).await.expect("made");
+    let (mut plans, mut violations) = (Plans::new(), Vec::new());
+    for statement in statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite)) {
+        if statement.creates_temp_table() {
+            connection.execute(sqlx::AssertSqlSafe(statement.text)).await.expect("made");
             continue;
         }
-        let Statement { label, text } = one;
-        let asked = sqlx::query(sqlx::AssertSqlSafe(format!("EXPLAIN QUERY PLAN {text}")));
-        // What is no question and no change has no plan.
-        let Ok(rows) = asked.fetch_all(&mut connection).await else { continue };
+        let Statement { label, text } = statement;
+        let explain = sqlx::query(sqlx::AssertSqlSafe(format!("EXPLAIN QUERY PLAN {text}")));
+        // Statements other than queries and DML have no plan.
+        let Ok(rows) = explain.fetch_all(&mut connection).await else { continue };
         let steps: Vec<String> = rows.iter().map(|row| row.get(3)).collect();
-        // A plan has the names of the views that a statement reads, too.
+        // A plan also names the tables of the views that the statement reads.
         let read =
             views.iter().filter(|(name, _)| text.contains(name.as_str())).map(|(_, text)| text.as_str());
         let names = read.chain([text.as_str()]).flat_map(large_names).collect();
-        let whole = steps.iter().filter(|step| !may(&label) && reads_whole(step, &names, &partial));
-        broken.extend(whole.map(|step| format!("{label}: {step}")));
+        let full_scan = steps.iter().filter(|step| !may_scan(&label) && is_full_scan(step, &names, &partial));
+        violations.extend(full_scan.map(|step| format!("{label}: {step}")));
         plans.insert(format!("{label} {}", digest(&text)), steps);
     }
-    let source = Source::new(scratch.url()).expect("a source");
-    for goal in shipped::shipped(source.engine()).expect("goals") {
+    let source = GoalEvaluator::new(scratch.url()).expect("a source");
+    for goal in builtin::builtin_goals(source.engine()).expect("goals") {
         let plan = source.plan(&goal).await.expect("a plan");
         let name = format!("goal {}", goal.name);
-        let whole = plan.scans.iter().filter(|_| !may(&name));
-        broken.extend(whole.map(|scan| format!("{name}: {}", scan.table)));
-        let again = plan.recheck_scans.iter();
-        broken.extend(again.map(|scan| format!("{name}, before each repair: {}", scan.table)));
+        let full_scan = plan.scans.iter().filter(|_| !may_scan(&name));
+        violations.extend(full_scan.map(|scan| format!("{name}: {}", scan.table)));
+        let recheck_scans = plan.recheck_scans.iter();
+        violations.extend(recheck_scans.map(|scan| format!("{name}, recheck: {}", scan.table)));
         let steps = plan.lines.iter().map(|line| line.trim_start().to_owned()).collect();
         plans.insert(format!("goal {} {}", goal.name, digest(&goal.text)), steps);
     }
-    assert!(broken.is_empty(), "{broken:#?}");
-    hold(&plans);
+    assert!(violations.is_empty(), "{violations:#?}");
+    assert_snapshot(&plans);
 }
 
-/// Histories and findings of many goals, as a fleet has them after a while.
-const WORK: &str = "UPDATE findings SET goal = 'g' || id % 40, opened_evaluation = id % 1000;
+/// Seeds history and findings for many goals, like a fleet that has run for a while.
+const SEED_HISTORY: &str = "UPDATE findings SET goal = 'g' || id % 40, opened_evaluation = id % 1000;
     INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan,
            source_id, destination_id, bytes, epoch, worker, queued_at, started_at, finished_at, message)
     SELECT i, i, 'g' || i % 40, 'repository:' || i, i, 'verify', 'verify', 1, 'succeeded', '{}', 1 + i % 300, 1 + i % 300,
@@ -181,168 +182,173 @@ const WORK: &str = "UPDATE findings SET goal = 'g' || id % 40, opened_evaluation
       FROM generate_series(1, 34000) i, clock;
     VACUUM ANALYZE";
 
-/// Large tables that a plan of PostgreSQL reads whole.
-fn whole(node: &serde_json::Value, partial: &BTreeSet<String>, found: &mut BTreeSet<String>) {
+/// Collects the large tables that a PostgreSQL plan scans fully.
+fn collect_full_scans(node: &serde_json::Value, partial: &BTreeSet<String>, found: &mut BTreeSet<String>) {
     let text = |key: &str| node[key].as_str().unwrap_or_default();
-    let along = node["Index Cond"].is_null()
-        && (text("Index Name") == NEARLY_WHOLE || !partial.contains(text("Index Name")));
+    let unbounded = node["Index Cond"].is_null()
+        && (text("Index Name") == NEARLY_COMPLETE_INDEX || !partial.contains(text("Index Name")));
     let read = match text("Node Type") {
         "Seq Scan" => true,
-        "Index Scan" | "Index Only Scan" => along,
+        "Index Scan" | "Index Only Scan" => unbounded,
         _ => false,
     };
-    if read && LARGE.contains(&text("Relation Name")) {
+    if read && LARGE_TABLES.contains(&text("Relation Name")) {
         found.insert(text("Relation Name").to_owned());
     }
-    node["Plans"].as_array().into_iter().flatten().for_each(|node| whole(node, partial, found));
+    node["Plans"].as_array().into_iter().flatten().for_each(|node| collect_full_scans(node, partial, found));
 }
 
-/// The plan that a prepared statement comes to, whatever it is given.
-#[allow(clippy::disallowed_types, reason = "texts of the database's room, read from its sources")]
+/// Returns the generic plan of a prepared statement.
+#[allow(clippy::disallowed_types, reason = "statements are extracted from the database module's source")]
 async fn plan(connection: &mut PgConnection, text: &str) -> Option<serde_json::Value> {
     let head = text.split(" */ ").nth(1).and_then(|rest| rest.split_whitespace().next())?;
     if !["SELECT", "INSERT", "UPDATE", "DELETE", "WITH"].contains(&head) {
         return None;
     }
-    let given = (1..=99).take_while(|number| text.contains(&format!("${number}"))).map(|_| "NULL");
-    let given = given.collect::<Vec<_>>().join(", ");
-    let given = if given.is_empty() { given } else { format!("({given})") };
+    let arguments = (1..=99).take_while(|number| text.contains(&format!("${number}"))).map(|_| "NULL");
+    let arguments = arguments.collect::<Vec<_>>().join(", ");
+    let arguments = if arguments.is_empty() { arguments } else { format!("({arguments})") };
     sqlx::raw_sql(sqlx::AssertSqlSafe(format!("PREPARE one AS {text}")))
         .execute(&mut *connection)
         .await
         .expect(text);
-    let asked = sqlx::AssertSqlSafe(format!("EXPLAIN (FORMAT JSON) EXECUTE one{given}"));
-    let row = sqlx::raw_sql(asked).fetch_one(&mut *connection).await.expect(text);
+    let explain = sqlx::AssertSqlSafe(format!("EXPLAIN (FORMAT JSON) EXECUTE one{arguments}"));
+    let row = sqlx::raw_sql(explain).fetch_one(&mut *connection).await.expect(text);
     sqlx::raw_sql("DEALLOCATE one").execute(connection).await.expect("forgotten");
-    let said: String = row.try_get_unchecked(0).expect("a text");
-    serde_json::from_str::<serde_json::Value>(&said).ok().map(|mut plan| plan[0]["Plan"].take())
+    let json: String = row.try_get_unchecked(0).expect("the plan text");
+    serde_json::from_str::<serde_json::Value>(&json).ok().map(|mut plan| plan[0]["Plan"].take())
 }
 
 #[tokio::test]
-#[allow(clippy::disallowed_types, reason = "texts of the database's room, read from its sources")]
-async fn nothing_reads_a_large_table_whole_on_postgres() {
+#[allow(clippy::disallowed_types, reason = "statements are extracted from the database module's source")]
+async fn no_full_scans_on_postgres() {
     let Some(scratch) = postgres().await else { return };
-    let fleet = Sample { repositories: 34_000, fileservers: 300, racks: 30, wanted: 3, stale: 100, seed: 1 };
-    fleet.make(scratch.database(), |_| {}).await.expect("a fleet");
-    sample::ready(scratch.database(), 0, 10_000).await.expect("findings");
+    let fleet = SyntheticFleet { repositories: 34_000, fileservers: 300, racks: 30, replication_factor: 3, stale_per_million: 100, seed: 1 };
+    fleet.create(scratch.database(), |_| {}).await.expect("a fleet");
+    synthetic_fleet::insert_ready_findings(scratch.database(), 0, 10_000).await.expect("findings");
     let mut connection = PgConnection::connect(scratch.url()).await.expect("a connection");
-    for text in WORK.split(';') {
+    for text in SEED_HISTORY.split(';') {
         connection.execute(sqlx::AssertSqlSafe(text)).await.expect("work");
     }
     connection.execute("SET plan_cache_mode = force_generic_plan").await.expect("set");
     let partial = "SELECT CAST(indexrelid AS regclass)::text FROM pg_index WHERE indpred IS NOT NULL";
     let partial: Vec<String> = sqlx::query_scalar(partial).fetch_all(&mut connection).await.expect("indexes");
     let partial: BTreeSet<_> = partial.into_iter().collect();
-    let mut broken = Vec::new();
-    for one in statements().into_iter().filter(|one| one.is_for(Engine::Postgres)) {
-        if one.makes_a_table() {
-            connection.execute(sqlx::AssertSqlSafe(one.text)).await.expect("made");
+    let mut violations = Vec::new();
+    for statement in statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres)) {
+        if statement.creates_temp_table() {
+            connection.execute(sqlx::AssertSqlSafe(statement.text)).await.expect("made");
             continue;
         }
         let mut found = BTreeSet::new();
-        if let Some(plan) = plan(&mut connection, &one.text).await.filter(|_| !may(&one.label)) {
-            whole(&plan, &partial, &mut found);
+        if let Some(plan) = plan(&mut connection, &statement.text).await.filter(|_| !may_scan(&statement.label)) {
+            collect_full_scans(&plan, &partial, &mut found);
         }
-        broken.extend(found.iter().map(|table| format!("{}: {table}", one.label)));
+        violations.extend(found.iter().map(|table| format!("{}: {table}", statement.label)));
     }
-    let source = Source::new(scratch.url()).expect("a source");
-    for goal in shipped::shipped(source.engine()).expect("goals") {
+    let source = GoalEvaluator::new(scratch.url()).expect("a source");
+    for goal in builtin::builtin_goals(source.engine()).expect("goals") {
         let plan = source.plan(&goal).await.expect("a plan");
         let name = format!("goal {}", goal.name);
-        let whole = plan.scans.iter().filter(|_| !may(&name));
-        broken.extend(whole.map(|scan| format!("{name}: {}", scan.table)));
-        let again = plan.recheck_scans.iter();
-        broken.extend(again.map(|scan| format!("{name}, before each repair: {}", scan.table)));
+        let full_scan = plan.scans.iter().filter(|_| !may_scan(&name));
+        violations.extend(full_scan.map(|scan| format!("{name}: {}", scan.table)));
+        let recheck_scans = plan.recheck_scans.iter();
+        violations.extend(recheck_scans.map(|scan| format!("{name}, recheck: {}", scan.table)));
     }
-    broken.extend(whole_with_grown_fileservers(&source, &mut connection).await);
-    broken.extend(merged_with_the_first_slice(&scratch, &source, &mut connection).await);
-    broken.extend(whole_with_a_large_slice(&scratch, &source, &mut connection).await);
-    broken.extend(whole_after_a_loss(&scratch, &source, &mut connection).await);
-    assert!(broken.is_empty(), "{broken:#?}");
+    violations.extend(scans_with_bloated_fileservers(&source, &mut connection).await);
+    violations.extend(merge_joins_with_first_batch(&scratch, &source, &mut connection).await);
+    violations.extend(scans_with_large_batch(&scratch, &source, &mut connection).await);
+    violations.extend(scans_after_loss(&scratch, &source, &mut connection).await);
+    assert!(violations.is_empty(), "{violations:#?}");
     scratch.close().await;
 }
 
-/// Statuses make the table `fileservers` many times as large as it was when it was analyzed, and PostgreSQL believes in as many
-/// more rows: what the goals that go through all of them read whole then.
-async fn whole_with_grown_fileservers(source: &Source, connection: &mut PgConnection) -> Vec<String> {
+/// Returns the full scans of goals that iterate over all fileservers when that table is bloated.
+/// Heartbeats grow it far beyond its analyzed size, and PostgreSQL scales its row estimate
+/// accordingly.
+async fn scans_with_bloated_fileservers(source: &GoalEvaluator, connection: &mut PgConnection) -> Vec<String> {
     let grow = "UPDATE pg_class SET reltuples = reltuples * 12 WHERE relname = 'fileservers'";
     connection.execute(grow).await.expect("grown");
-    let mut broken = Vec::new();
-    let goals = shipped::shipped(source.engine()).expect("goals");
+    let mut violations = Vec::new();
+    let goals = builtin::builtin_goals(source.engine()).expect("goals");
     for goal in
         goals.iter().filter(|goal| ["replicas-verified", "replicas-scrubbed"].contains(&goal.name.as_str()))
     {
         let lines = source.plan(goal).await.expect("a plan").lines;
-        let whole = lines.iter().filter(|line| line.contains("Seq Scan on replicas "));
-        broken.extend(whole.map(|line| format!("{}, with many statuses: {line}", goal.name)));
+        let full_scan = lines.iter().filter(|line| line.contains("Seq Scan on replicas "));
+        violations.extend(full_scan.map(|line| format!("{}, with a bloated fileservers table: {line}", goal.name)));
     }
-    broken
+    violations
 }
 
-/// Merge joins of goals over suspects while the audit is at the lowest ids. The planner takes them for ending with the slice;
-/// one whose other side has no row that meets its condition reads that table to its end.
-async fn merged_with_the_first_slice(
-    scratch: &Scratch,
-    source: &Source,
+/// Returns the merge joins of candidate-scoped goals while the background scan is at the lowest
+/// IDs. The planner expects them to end with the batch, but one whose other side has no matching
+/// row reads that whole table.
+async fn merge_joins_with_first_batch(
+    scratch: &ScratchDatabase,
+    source: &GoalEvaluator,
     connection: &mut PgConnection,
 ) -> Vec<String> {
-    suspect_a_slice(scratch, connection, 300).await;
-    steps_over_suspects(source, "with the first slice", |line| line.contains("Merge Cond")).await
+    set_candidate_batch(scratch, connection, 300).await;
+    candidate_goal_steps(source, "with the first batch", |line| line.contains("Merge Cond")).await
 }
 
-/// What goals over suspects really read whole where the audit's slice is three in a hundred repositories, as the shipped one
-/// is in a fleet of some millions.
-async fn whole_with_a_large_slice(
-    scratch: &Scratch,
-    source: &Source,
+/// Returns the full scans of candidate-scoped goals when the scan batch is 3 % of all repositories,
+/// as the default is in a fleet of a few million.
+async fn scans_with_large_batch(
+    scratch: &ScratchDatabase,
+    source: &GoalEvaluator,
     connection: &mut PgConnection,
 ) -> Vec<String> {
-    // A plan is made for the moment 0: what came to be after it would all be too young for a goal with patience.
+    // Plans are made for time 0, so later timestamps would be too recent for goals with a minimum
+    // age.
     for text in [
         "UPDATE fileservers SET health_since = health_since - (SELECT created_at FROM fleet)",
         "UPDATE replicas SET state_since = state_since - (SELECT created_at FROM fleet)",
         "VACUUM (FULL, ANALYZE) fileservers, replicas, repositories",
     ] {
-        connection.execute(text).await.expect("times are moved");
+        connection.execute(text).await.expect("timestamps are shifted");
     }
-    suspect_a_slice(scratch, connection, 1_000).await;
-    steps_over_suspects(source, "with a large slice", scans_a_large_table).await
+    set_candidate_batch(scratch, connection, 1_000).await;
+    candidate_goal_steps(source, "with a large batch", scans_a_large_table).await
 }
 
-/// Makes the ids up to `until` the only suspects, till the next refresh.
-async fn suspect_a_slice(scratch: &Scratch, connection: &mut PgConnection, until: i64) {
-    let slice =
+/// Makes the IDs up to `until` the only candidates until the next refresh.
+async fn set_candidate_batch(scratch: &ScratchDatabase, connection: &mut PgConnection, until: i64) {
+    let set_batch_end =
         |until: i64| sqlx::query("UPDATE counters SET value = $1 WHERE name = 'audit_until'").bind(until);
-    slice(until).execute(&mut *connection).await.expect("a slice");
-    crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
+    set_batch_end(until).execute(&mut *connection).await.expect("batch is set");
+    crate::database::candidates::refresh(scratch.database()).await.expect("suspects");
     connection.execute("DELETE FROM suspect WHERE slight; ANALYZE suspect").await.expect("analyzed");
-    slice(0).execute(connection).await.expect("no slice");
+    set_batch_end(0).execute(connection).await.expect("batch is cleared");
 }
 
 fn scans_a_large_table(line: &str) -> bool {
-    LARGE.iter().any(|table| line.contains(&format!("Seq Scan on {table} ")))
+    LARGE_TABLES.iter().any(|table| line.contains(&format!("Seq Scan on {table} ")))
 }
 
-/// What goals over suspects really read whole once a fileserver of 300 is lost: one repository in a hundred is a suspect.
-async fn whole_after_a_loss(
-    scratch: &Scratch,
-    source: &Source,
+/// Returns the full scans of candidate-scoped goals after one of 300 fileservers is lost, which
+/// makes 1 % of repositories candidates.
+async fn scans_after_loss(
+    scratch: &ScratchDatabase,
+    source: &GoalEvaluator,
     connection: &mut PgConnection,
 ) -> Vec<String> {
     let lose = "UPDATE fileservers SET health = 'offline', counts = FALSE WHERE name = 'fs-1'";
     connection.execute(lose).await.expect("lost");
-    crate::database::suspects::refresh(scratch.database()).await.expect("suspects");
+    crate::database::candidates::refresh(scratch.database()).await.expect("suspects");
     connection.execute("ANALYZE suspect, fileservers").await.expect("analyzed");
-    steps_over_suspects(source, "after a loss", scans_a_large_table).await
+    candidate_goal_steps(source, "after a loss", scans_a_large_table).await
 }
 
-/// The steps that are `wrong` in the plans of goals over suspects, each with its goal and the `occasion`.
-async fn steps_over_suspects(source: &Source, occasion: &str, wrong: impl Fn(&str) -> bool) -> Vec<String> {
-    let mut broken = Vec::new();
-    for goal in shipped::shipped(source.engine()).expect("goals").iter().filter(|goal| goal.suspects) {
+/// Returns the matching plan steps of candidate-scoped goals, each labelled with its goal and
+/// scenario.
+async fn candidate_goal_steps(source: &GoalEvaluator, scenario: &str, is_violation: impl Fn(&str) -> bool) -> Vec<String> {
+    let mut violations = Vec::new();
+    for goal in builtin::builtin_goals(source.engine()).expect("goals").iter().filter(|goal| goal.candidates_only) {
         let lines = source.plan(goal).await.expect("a plan").lines;
-        let steps = lines.iter().filter(|line| wrong(line));
-        broken.extend(steps.map(|line| format!("{}, {occasion}: {line}", goal.name)));
+        let steps = lines.iter().filter(|line| is_violation(line));
+        violations.extend(steps.map(|line| format!("{}, {scenario}: {line}", goal.name)));
     }
-    broken
+    violations
 }

@@ -1,239 +1,245 @@
 //! Arguments of `trued bench`.
 
-use super::{checked_duration, checked_schedule, checked_size};
+use super::{validate_duration, validate_schedule, validate_size};
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `trued bench`
+/// Arguments of `trued bench`.
 #[derive(Debug, Args)]
 pub struct BenchCommand {
-    /// What to measure.
+    /// The benchmark to run.
     #[command(subcommand)]
-    pub verb: BenchVerb,
+    pub verb: BenchSubcommand,
 }
 
-/// What to measure.
+/// Subcommands of `trued bench`.
 #[derive(Debug, Subcommand)]
-pub enum BenchVerb {
-    /// Make a fleet to measure, inside an empty database. Agents and disks are not touched.
-    Fleet(SampleFleet),
-    /// What each shipped goal costs over such a fleet, or goals of your own.
+pub enum BenchSubcommand {
+    /// Generate a synthetic fleet in an empty database. Uses no agents or disks.
+    Fleet(SyntheticFleetArgs),
+    /// Measure the cost of built-in or custom goals on a synthetic fleet.
     Goals {
-        /// Files of goals, instead of the shipped ones.
+        /// Goal files to measure instead of the built-in goals.
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
-        /// Times that each is evaluated.
+        /// Evaluations per goal.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "N")]
         rounds: u32,
-        /// Only goals whose names hold this.
+        /// Measure only goals whose names contain this text.
         #[arg(long, default_value = "", value_name = "TEXT")]
         only: String,
-        /// The database that holds the fleet.
+        /// Database that contains the fleet.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// How the cost of shipped goals grows with the fleet: one after the other is made in a database of its own.
+    /// Measure how the cost of built-in goals scales with fleet size, using one scratch database at
+    /// a time.
     Growth {
-        /// Sizes of the fleets; 38 million take 50 GB on PostgreSQL.
+        /// Fleet sizes in repositories. 38 million need 50 GB on PostgreSQL.
         #[arg(long, value_delimiter = ',', default_value = "10000,100000,1000000", value_parser = clap::value_parser!(i64).range(1..=1_000_000_000), value_name = "N,…")]
         repositories: Vec<i64>,
-        /// Times that each goal is evaluated.
+        /// Evaluations per goal.
         #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=1000), value_name = "N")]
         rounds: u32,
-        /// Make the largest one in the database itself, which must be empty, and leave it there for other measurements. One
-        /// of that size that is there already is measured as it is.
+        /// Generate the largest fleet in the given database, which must be empty, and keep it for
+        /// other benchmarks. An existing fleet of that size is reused.
         #[arg(long)]
         keep: bool,
-        /// The engine.
+        /// Database engine to use.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// What it costs to merge a goal's rows into the open findings, in a database of its own beside the one named.
+    /// Measure merging a goal's rows into the open findings, in a scratch database.
     Merge {
-        /// Rows; one of 300 fileservers of 38 million repositories holds so many.
+        /// Number of rows. The default matches one of 300 fileservers in a fleet of 38 million
+        /// repositories.
         #[arg(long, default_value_t = crate::bench::merge::ROWS, value_parser = clap::value_parser!(i64).range(0..=10_000_000), value_name = "N")]
         rows: i64,
-        /// The engine.
+        /// Database engine to use.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// What dispatch rounds cost with few and with very many open findings, each in a database of its own.
+    /// Measure dispatch rounds with small and large backlogs, each in a scratch database.
     Dispatch {
-        /// Open findings.
+        /// Numbers of open findings.
         #[arg(long, value_delimiter = ',', default_value = "1000,350000", value_parser = clap::value_parser!(i64).range(1..=10_000_000), value_name = "N,…")]
         open: Vec<i64>,
-        /// So many of them are due at once.
+        /// Number of findings that are due at once.
         #[arg(long, default_value_t = 1_000, value_parser = clap::value_parser!(i64).range(1..=10_000_000), value_name = "N")]
         due: i64,
-        /// Rounds.
+        /// Number of dispatch rounds.
         #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=10_000), value_name = "N")]
         rounds: u16,
-        /// The engine.
+        /// Database engine to use.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// How many attempts that do nothing the queue takes a second, and what each costs; each in a database of its own.
+    /// Measure queue throughput and per-attempt cost with no-op attempts, in scratch databases.
     Attempts {
-        /// Open findings, all of which could start.
+        /// Numbers of open findings, all ready to start.
         #[arg(long, value_delimiter = ',', default_value = "1000,350000", value_parser = clap::value_parser!(i64).range(1..=10_000_000), value_name = "N,…")]
         open: Vec<i64>,
-        /// How long each is measured.
-        #[arg(long = "for", default_value = "20s", value_parser = checked_duration, value_name = "DURATION")]
+        /// Duration of each measurement.
+        #[arg(long = "for", default_value = "20s", value_parser = validate_duration, value_name = "DURATION")]
         length: String,
-        /// Attempts that each of the two workers does at once.
+        /// Concurrent attempts on each of the two workers.
         #[arg(long, default_value_t = crate::bench::attempts::CONCURRENCY, value_parser = clap::value_parser!(u16).range(1..=256), value_name = "N")]
         concurrency: u16,
-        /// A Redis that carries reminders; without it they stay in the process.
+        /// Redis URL for notifications. Defaults to in-process notifications.
         #[arg(long, value_name = "URL")]
         redis: Option<String>,
-        /// The engine.
+        /// Database engine to use.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// What a worker's claim costs with few and very many open findings and ended attempts, in databases of their own.
+    /// Measure claim latency with few and many open findings and finished attempts, in scratch
+    /// databases.
     Claims {
-        /// Open findings that are held against a thousand.
+        /// Number of open findings to compare with a baseline of 1,000.
         #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(i64).range(1_000..=10_000_000), value_name = "N")]
         open: i64,
-        /// Ended attempts that are held against none.
+        /// Number of finished attempts to compare with a baseline of none.
         #[arg(long, default_value_t = 1_000_000, value_parser = clap::value_parser!(i64).range(1..=100_000_000), value_name = "N")]
         ended: i64,
-        /// Turns of ten claims, with each.
+        /// Rounds of ten claims per scenario.
         #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u16).range(1..=1_000), value_name = "N")]
         turns: u16,
-        /// The engine.
+        /// Database engine to use.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// How long pages, the API's answers, a scrape and commands take with very many open findings, in a database of its own.
-    Answers {
-        /// Open findings.
+    /// Measure web UI, API, metrics scrape and command latency with a large backlog, in a scratch
+    /// database.
+    Responses {
+        /// Number of open findings.
         #[arg(long, default_value_t = 350_000, value_parser = clap::value_parser!(i64).range(1..=10_000_000), value_name = "N")]
         open: i64,
-        /// Times that each is asked for.
+        /// Repetitions of each request.
         #[arg(long, default_value_t = 10, value_parser = clap::value_parser!(u16).range(1..=10_000), value_name = "N")]
         rounds: u16,
-        /// The engine.
+        /// Database engine to use.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// What a push's transactions cost with and without our indexes and triggers, in databases of their own.
+    /// Measure push transactions with and without trued's indexes and triggers, in scratch
+    /// databases.
     PushCost {
         /// Repositories in each of the two databases.
         #[arg(long, default_value_t = 100_000, value_parser = clap::value_parser!(i64).range(1_000..=100_000_000), value_name = "N")]
         repositories: i64,
-        /// Turns of 25 pushes, in each of the two.
+        /// Rounds of 25 pushes in each database.
         #[arg(long, default_value_t = 80, value_parser = clap::value_parser!(i64).range(1..=10_000), value_name = "N")]
         turns: i64,
-        /// By how much each push makes its repository larger; these have 10 kB to 4 MB.
-        #[arg(long, default_value = "1000", value_parser = checked_size, value_name = "SIZE")]
+        /// Bytes that each push adds. Repository sizes range from 10 kB to 4 MB.
+        #[arg(long, default_value = "1000", value_parser = validate_size, value_name = "SIZE")]
         adds: String,
-        /// The engine.
+        /// Database engine to use.
         #[command(flatten)]
-        database: Named,
+        database: BenchDatabaseArgs,
     },
-    /// A loss from beginning to end: fileservers fall silent, and the real controller and a worker make good what was
-    /// on them, against agents in memory.
-    Agents(Loss),
+    /// Simulate fileserver loss and recovery with a real controller and worker and in-memory
+    /// agents.
+    Agents(LossBenchArgs),
 }
 
-/// `trued bench agents`
+/// Arguments of `trued bench agents`.
 #[derive(Debug, Args)]
-pub struct Loss {
-    /// How many fileservers fall silent.
+pub struct LossBenchArgs {
+    /// Number of fileservers that go down.
     #[arg(long, default_value_t = 1, value_name = "N")]
     pub lose: usize,
-    /// How many racks fall silent as a whole, instead.
+    /// Number of whole racks that go down, instead of single fileservers.
     #[arg(long, default_value_t = 0, value_name = "N")]
     pub lose_racks: usize,
-    /// They answer again after this time; without it, never.
-    #[arg(long, value_parser = checked_duration, value_name = "DURATION")]
+    /// Bring the fileservers back after this time. By default they stay down.
+    #[arg(long, value_parser = validate_duration, value_name = "DURATION")]
     pub back_after: Option<String>,
-    /// Time offline after which copies no longer count.
-    #[arg(long, default_value = "10s", value_parser = checked_duration, value_name = "DURATION")]
+    /// Grace period after which offline replicas stop counting.
+    #[arg(long, default_value = "10s", value_parser = validate_duration, value_name = "DURATION")]
     pub grace: String,
-    /// When goals are evaluated, cron with seconds; without it, as shipped.
-    #[arg(long, value_parser = checked_schedule, value_name = "CRON")]
+    /// Evaluation schedule, as a cron expression with seconds. Defaults to the built-in schedule.
+    #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
     pub schedule: Option<String>,
-    /// Attempts that the worker does at once; 0: there is no worker.
+    /// Concurrent attempts on the worker; 0 disables the worker.
     #[arg(long, default_value_t = 64, value_name = "N")]
     pub concurrency: usize,
-    /// Time before each answer of an agent.
-    #[arg(long, default_value = "20ms", value_parser = checked_duration, value_name = "DURATION")]
+    /// Latency of each agent response.
+    #[arg(long, default_value = "20ms", value_parser = validate_duration, value_name = "DURATION")]
     pub latency: String,
-    /// Bytes a second of each copy; 0: they take no time.
-    #[arg(long, default_value = "0", value_parser = checked_size, value_name = "SIZE")]
+    /// Bytes per second for each transfer; 0 makes transfers instant.
+    #[arg(long, default_value = "0", value_parser = validate_size, value_name = "SIZE")]
     pub bandwidth: String,
-    /// Share of copies that fail.
-    #[arg(long, default_value = "0%", value_parser = millionths, value_name = "SHARE")]
+    /// Percentage of transfers that fail.
+    #[arg(long, default_value = "0%", value_parser = parse_percent_as_ppm, value_name = "SHARE")]
     pub failures: i64,
-    /// Without the repairs' limits.
+    /// Disable the repair limits.
     #[arg(long)]
-    pub lifted: bool,
-    /// Without verifying, scrubbing and packing meanwhile: what is counted is then the repairs' alone.
+    pub no_limits: bool,
+    /// Disable verification, scrubbing and repacking, so that only repairs are measured.
     #[arg(long)]
-    pub no_upkeep: bool,
-    /// Longest time to look on.
-    #[arg(long = "for", default_value = "2h", value_parser = checked_duration, value_name = "DURATION")]
-    pub within: String,
-    /// The database that holds the fleet.
+    pub no_maintenance: bool,
+    /// Maximum duration of the benchmark.
+    #[arg(long = "for", default_value = "2h", value_parser = validate_duration, value_name = "DURATION")]
+    pub max_duration: String,
+    /// Database that contains the fleet.
     #[command(flatten)]
-    pub database: Named,
+    pub database: BenchDatabaseArgs,
 }
 
-/// The database.
+/// Database selection for benchmarks.
 #[derive(Debug, Args)]
-pub struct Named {
-    /// The database.
+pub struct BenchDatabaseArgs {
+    /// Database URL.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
 }
 
-/// `trued bench fleet`
+/// Arguments of `trued bench fleet`.
 #[derive(Debug, Args)]
-pub struct SampleFleet {
-    /// How many repositories.
+pub struct SyntheticFleetArgs {
+    /// Number of repositories.
     #[arg(long, value_parser = clap::value_parser!(i64).range(1..=1_000_000_000), value_name = "N")]
     pub repositories: i64,
-    /// How many fileservers.
+    /// Number of fileservers.
     #[arg(long, default_value_t = 300, value_parser = clap::value_parser!(i64).range(1..=10_000), value_name = "N")]
     pub fileservers: i64,
-    /// How many racks they stand in.
+    /// Number of racks.
     #[arg(long, default_value_t = 30, value_parser = clap::value_parser!(i64).range(1..=1_000), value_name = "N")]
     pub racks: i64,
-    /// Copies of each repository, each in another rack.
+    /// Replication factor. Each replica is in a different rack.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(i64).range(1..=16), value_name = "N")]
-    pub wanted: i64,
-    /// Share of copies that have old references, and of others that want to be packed.
-    #[arg(long, default_value = "0.01%", value_parser = millionths, value_name = "SHARE")]
+    pub replicas: i64,
+    /// Percentage of replicas with outdated refs. The same percentage of other replicas needs
+    /// repacking.
+    #[arg(long, default_value = "0.01%", value_parser = parse_percent_as_ppm, value_name = "SHARE")]
     pub stale: i64,
-    /// Another seed gives another fleet of the same size.
+    /// Random seed. A different seed generates a different fleet of the same size.
     #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(i64).range(0..=1_000_000), value_name = "N")]
     pub seed: i64,
-    /// The database: empty, and on PostgreSQL with a superuser's name.
+    /// An empty database. PostgreSQL requires a superuser.
     #[command(flatten)]
-    pub database: Named,
+    pub database: BenchDatabaseArgs,
 }
 
-/// Millionths of `0.01%`.
-fn millionths(text: &str) -> Result<i64, String> {
-    let share = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
-    #[allow(clippy::cast_possible_truncation, reason = "between 0 and half a million")]
-    match share {
-        Some(share) if (0.0..=50.0).contains(&share) => Ok((share * 1e4).round() as i64),
-        _ => Err("a share is written as 0.01%, and is at most 50%".to_owned()),
+/// Parses a percentage such as `0.01%` into parts per million.
+fn parse_percent_as_ppm(text: &str) -> Result<i64, String> {
+    let percent = text.strip_suffix('%').and_then(|number| number.parse::<f64>().ok());
+    #[allow(clippy::cast_possible_truncation, reason = "the value is between 0 and 500,000")]
+    match percent {
+        Some(percent) if (0.0..=50.0).contains(&percent) => Ok((percent * 1e4).round() as i64),
+        _ => Err("expected a percentage such as 0.01%, at most 50%".to_owned()),
     }
 }
 
 #[cfg(test)]
 mod tests {
-    use super::millionths;
+    use super::parse_percent_as_ppm;
 
     #[test]
-    fn a_share_is_given_in_percent() {
-        assert_eq!((millionths("0.01%"), millionths("50%"), millionths("0%")), (Ok(100), Ok(500_000), Ok(0)));
-        for wrong in ["0.01", "51%", "-1%", "much", "%", "NaN%"] {
-            assert!(millionths(wrong).is_err(), "{wrong}");
+    fn parses_percentages() {
+        assert_eq!((parse_percent_as_ppm("0.01%"), parse_percent_as_ppm("50%"), parse_percent_as_ppm("0%")), (Ok(100), Ok(500_000), Ok(0)));
+        for invalid in ["0.01", "51%", "-1%", "much", "%", "NaN%"] {
+            assert!(parse_percent_as_ppm(invalid).is_err(), "{invalid}");
         }
     }
 }

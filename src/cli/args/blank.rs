@@ -1,6 +1,7 @@
 //! Rejects blank argument values in every command.
 //!
-//! A blank value usually comes from an unset shell variable. Treating it as absent would widen a filter to everything.
+//! A blank value usually comes from an unset shell variable. Treating it as absent would widen a
+//! filter to everything.
 
 use clap::error::ErrorKind;
 use clap::parser::ValueSource;

@@ -1,203 +1,209 @@
-//! `trued goal`: its verbs and their flags.
+//! Subcommands and flags of `trued goal`.
 
-use super::{Change, checked_duration, checked_schedule};
+use super::{ChangeArgs, validate_duration, validate_schedule};
 use crate::clock;
 use crate::model::goal::SubjectKind;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `trued goal`
+/// Arguments of `trued goal`.
 #[derive(Debug, Args)]
 pub struct GoalCommand {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
-    pub verb: GoalVerb,
+    pub verb: GoalSubcommand,
 }
 
-/// What to do with goals.
+/// Subcommands of `trued goal`.
 #[derive(Debug, Subcommand)]
-pub enum GoalVerb {
+pub enum GoalSubcommand {
     /// List goals.
     List,
-    /// Show one goal with the query that runs, and say where that is not the text on disk.
+    /// Show a goal and its active query, and report if the file on disk differs.
     Show {
-        /// Its name.
+        /// Goal name.
         name: String,
     },
-    /// Check goal files on the real engine: text, columns, plan, and rules of good taste; none named: all goals of the
-    /// directory. Exit code 1 when one does not check.
+    /// Check syntax, columns, query plan and lint rules of goal files on the real database engine.
+    /// Defaults to all goals in the directory. Exit code 1 if a check fails.
     Check {
-        /// Names of goals, or files.
+        /// Goal names or files.
         #[arg(value_name = "NAME|FILE")]
         files: Vec<PathBuf>,
-        /// List the rules instead: id, why, and what to do.
+        /// List the lint rules instead, with ID, rationale and fix.
         #[arg(long)]
         lint_rules: bool,
-        /// Check on this database, without the API.
+        /// Check directly on this database, bypassing the API.
         #[arg(long, value_name = "URL")]
         database_url: Option<String>,
     },
-    /// Write a new goal and its fixture from what makes an exception, checked on the real engine: files to go on with.
+    /// Generate a goal file and fixture from a violation condition, checked on the real database
+    /// engine.
     New {
-        /// Its name: a statement that is true when all is well, such as disks-have-room.
+        /// Goal name: a statement that is true in a healthy fleet, such as disks-have-room.
         name: String,
-        /// What is said of it.
+        /// Definition of the goal.
         #[command(flatten)]
-        said: NewGoal,
+        spec: NewGoalArgs,
     },
-    /// Show what a goal returns now, with what is set over it at this moment; changes nothing. Exit code 3 when it
-    /// returns rows.
+    /// Run a goal's query with its current overrides and show the rows. Read-only. Exit code 3 if
+    /// it returns rows.
     Run {
-        /// Its name.
+        /// Goal name.
         name: String,
-        /// At most so many rows.
+        /// Maximum number of rows.
         #[arg(long, default_value_t = 100, value_name = "N")]
         limit: usize,
     },
-    /// Say that what a brake saw is right: its repairs start, until its cause is gone. A goal that looks at nothing
-    /// any more (`GOAL_DEAD`) may do so from now on.
+    /// Approve a tripped circuit breaker, so that repairs run until its cause is resolved. For a
+    /// goal without data (`GOAL_DEAD`), accept that state from now on.
     Approve {
-        /// The goal whose brakes hold.
+        /// Goal whose circuit breakers have tripped.
         #[arg(required_unless_present = "brake")]
         name: Option<String>,
-        /// Another brake by its name, for example `offline` or `rack:r1`; `trued status` names those that hold.
+        /// Approve a circuit breaker by name, such as `offline` or `rack:r1`. `trued status` lists
+        /// the tripped ones.
         #[arg(long, value_name = "NAME", conflicts_with = "name")]
-        brake: Option<String>,
-        /// Reason and dry run.
+        breaker: Option<String>,
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
-    /// Evaluate goals at once and wait for the result; none named: all.
+    /// Evaluate goals now and wait for the result. Defaults to all goals.
     Evaluate {
-        /// Their names.
+        /// Goal names.
         names: Vec<String>,
-        /// Longest wait.
-        #[arg(long, default_value = "60s", value_parser = checked_duration, value_name = "DURATION")]
+        /// Maximum time to wait.
+        #[arg(long, default_value = "60s", value_parser = validate_duration, value_name = "DURATION")]
         wait: String,
     },
-    /// Compare an edited file with what runs, on the data of now; changes nothing. Exit code 1 when it does not check.
+    /// Compare an edited file with the active version on current data. Read-only. Exit code 1 if
+    /// the file is invalid.
     Diff {
-        /// The file.
+        /// The edited goal file.
         file: PathBuf,
-        /// Rows of each kind to show.
+        /// Maximum number of rows to show per kind of change.
         #[arg(long, default_value_t = 20, value_name = "N")]
         limit: usize,
     },
-    /// Show how the engine would answer the query of a goal that runs.
+    /// Show the query plan of an active goal.
     Explain {
-        /// Its name.
+        /// Goal name.
         name: String,
     },
-    /// Show a goal's evaluations, latest first: when, how long, how many, error.
+    /// Show a goal's evaluations, newest first, with time, duration, counts and error.
     History {
-        /// Its name.
+        /// Goal name.
         name: String,
-        /// At most so many.
+        /// Maximum number of evaluations.
         #[arg(long, default_value_t = 20, value_name = "N")]
         limit: usize,
     },
-    /// Run the fixtures in tests/NAME.toml beside goal files, on a database of their own; none named: all goals of the
-    /// directory. Exit code 1 when a case fails.
+    /// Run goal fixtures (tests/NAME.toml next to the goal files) on a scratch database. Defaults
+    /// to all goals in the directory. Exit code 1 if a case fails.
     Test {
-        /// Names of goals, or files.
+        /// Goal names or files.
         #[arg(value_name = "NAME|FILE")]
         goals: Vec<String>,
-        /// Run them on this PostgreSQL server too; the role must be allowed to create databases.
+        /// Also run on this PostgreSQL server. The role must be allowed to create databases.
         #[arg(long, env = "TRUED_TEST_POSTGRES_URL", value_name = "URL", hide_env_values = true)]
         postgres: Option<String>,
     },
-    /// Hold a goal's repairs until a time; it is still evaluated.
+    /// Pause a goal's repairs for a limited time. Evaluation continues.
     #[command(group = clap::ArgGroup::new("end").required(true).args(["until", "length"]))]
     Pause {
-        /// Its name.
+        /// Goal name.
         name: String,
-        /// Until this moment, such as 2026-03-01T08:00:00Z.
-        #[arg(long, value_name = "TIME", value_parser = checked_moment, conflicts_with = "length")]
+        /// End time, such as 2026-03-01T08:00:00Z.
+        #[arg(long, value_name = "TIME", value_parser = validate_timestamp, conflicts_with = "length")]
         until: Option<String>,
-        /// For so long, such as 2h.
-        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = checked_duration)]
+        /// Duration, such as 2h.
+        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = validate_duration)]
         length: Option<String>,
-        /// Why; kept with who and when.
+        /// Reason to record in the audit log.
         #[arg(long, value_name = "TEXT")]
         reason: String,
-        /// Only say what would be done.
+        /// Show the change without applying it.
         #[arg(long)]
         dry_run: bool,
     },
-    /// End a goal's pause.
+    /// Resume a paused goal.
     Resume {
-        /// Its name.
+        /// Goal name.
         name: String,
-        /// Why and whether.
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
-    /// Set values over a goal's file, at run time, until they are taken back.
+    /// Override a goal's settings at run time, until they are unset.
     Set {
-        /// Its name.
+        /// Goal name.
         name: String,
-        /// What is set.
+        /// The overrides.
         #[command(flatten)]
-        values: SetValues,
-        /// Why; kept with who and when.
+        values: GoalOverrideArgs,
+        /// Reason to record in the audit log.
         #[arg(long, value_name = "TEXT")]
         reason: String,
-        /// Only say what would be done.
+        /// Show the change without applying it.
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// What a new goal is made of.
+/// Definition of a new goal.
 #[derive(Debug, Args)]
-pub struct NewGoal {
-    /// What makes a row an exception, in SQL, such as 'bytes > :size'. A repository has name, bytes, wanted,
-    /// `replica_count`, `created_at` and more: docs/reference/columns.md.
+pub struct NewGoalArgs {
+    /// SQL condition that makes a row a violation, such as 'bytes > :size'. Repository columns
+    /// include name, bytes, wanted, `replica_count` and `created_at`; see
+    /// docs/reference/columns.md.
     #[arg(long = "where", value_name = "CONDITION")]
     pub condition: String,
-    /// What a row is about: repository, replica or fileserver.
+    /// Subject of each row: repository, replica or fileserver.
     #[arg(long, default_value = "repository", value_name = "SUBJECT")]
     pub subject: SubjectKind,
     /// A parameter of the condition, such as size=1GiB; may be repeated.
-    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = checked_param)]
+    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = validate_param)]
     pub params: Vec<String>,
-    /// The statement as a sentence, where `:size` is shown as the value of that parameter; without it, its name.
+    /// One-sentence summary, in which `:size` is replaced by that parameter's value. Defaults to
+    /// the goal name.
     #[arg(long, value_name = "TEXT")]
     pub summary: Option<String>,
-    /// Why it ought to be so, for whoever reads its findings.
+    /// Rationale for readers of the goal's findings.
     #[arg(long, value_name = "TEXT")]
     pub why: Option<String>,
-    /// Only show the files.
+    /// Print the files without writing them.
     #[arg(long)]
     pub dry_run: bool,
 }
 
-/// Values over a goal's file.
+/// Overrides for the settings in a goal's file.
 #[derive(Debug, Clone, Default, Args)]
 #[group(required = true, multiple = true)]
-pub struct SetValues {
-    /// Repair, or observe: findings, no repairs.
+pub struct GoalOverrideArgs {
+    /// Whether to repair findings or only observe them.
     #[arg(long, value_name = "repair|observe")]
     pub mode: Option<String>,
-    /// When it is evaluated: cron with seconds, UTC.
-    #[arg(long, value_parser = checked_schedule, value_name = "CRON")]
+    /// Evaluation schedule, as a cron expression with seconds, in UTC.
+    #[arg(long, value_parser = validate_schedule, value_name = "CRON")]
     pub schedule: Option<String>,
-    /// More findings than this count or share hold new repairs; or none.
+    /// Circuit breaker threshold: a count or percentage of findings above which new repairs are
+    /// blocked, or none.
     #[arg(long, value_name = "BRAKE")]
-    pub brake: Option<String>,
-    /// A parameter of the file; may be repeated.
-    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = checked_param)]
+    pub breaker: Option<String>,
+    /// Override a parameter of the goal; may be repeated.
+    #[arg(long = "param", value_name = "NAME=VALUE", value_parser = validate_param)]
     pub params: Vec<String>,
-    /// Take a value back: mode, schedule, brake or param.NAME; may be repeated.
+    /// Remove an override: mode, schedule, brake or param.NAME; may be repeated.
     #[arg(long, value_name = "KEY")]
     pub unset: Vec<String>,
 }
 
-pub(super) fn checked_moment(text: &str) -> Result<String, String> {
+pub(super) fn validate_timestamp(text: &str) -> Result<String, String> {
     let now = chrono::DateTime::from_timestamp_millis(clock::now()).unwrap_or_default();
     super::times::moment(text, now)
 }
 
-fn checked_param(text: &str) -> Result<String, String> {
-    text.split_once('=').map(|_| text.to_owned()).ok_or_else(|| "not NAME=VALUE".to_owned())
+fn validate_param(text: &str) -> Result<String, String> {
+    text.split_once('=').map(|_| text.to_owned()).ok_or_else(|| "expected NAME=VALUE".to_owned())
 }

@@ -1,46 +1,47 @@
-//! `trued health`: its verbs and their flags.
+//! Subcommands and flags of `trued health`.
 
-use super::goal::checked_moment;
-use super::{Change, checked_duration};
+use super::goal::validate_timestamp;
+use super::{ChangeArgs, validate_duration};
 use clap::{Args, Subcommand};
 
-/// `trued health`
+/// Arguments of `trued health`.
 #[derive(Debug, Args)]
 pub struct HealthCommand {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
-    pub verb: HealthVerb,
+    pub verb: HealthSubcommand,
 }
 
-/// What to do with health codes.
+/// Subcommands of `trued health`.
 #[derive(Debug, Subcommand)]
-pub enum HealthVerb {
-    /// Have a health code, or one unmet goal, raise no alarm until a time; `trued status` shows it as muted. A last copy
-    /// is never muted.
+pub enum HealthSubcommand {
+    /// Mute a health code or an unmet goal for a limited time. `trued status` shows it as muted.
+    /// Last-replica alerts cannot be muted.
     #[command(group = clap::ArgGroup::new("end").required(true).args(["until", "length"]))]
     Mute {
-        /// The code, such as `FILESERVER_SILENT`: `trued status` names those that are raised, and docs/runbook/README.md
-        /// all there are. `GOAL_UNMET:NAME` is the warning that the goal NAME is unmet.
+        /// Health code, such as `FILESERVER_SILENT`. `trued status` shows the active codes, and
+        /// docs/runbook/README.md lists all codes. `GOAL_UNMET:NAME` is the warning that goal NAME
+        /// is unmet.
         code: String,
-        /// Until this moment, such as 2026-03-01T08:00:00Z.
-        #[arg(long, value_name = "TIME", value_parser = checked_moment, conflicts_with = "length")]
+        /// End time, such as 2026-03-01T08:00:00Z.
+        #[arg(long, value_name = "TIME", value_parser = validate_timestamp, conflicts_with = "length")]
         until: Option<String>,
-        /// For so long, such as 2h.
-        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = checked_duration)]
+        /// Duration, such as 2h.
+        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = validate_duration)]
         length: Option<String>,
-        /// Why; kept with who and when.
+        /// Reason to record in the audit log.
         #[arg(long, value_name = "TEXT")]
         reason: String,
-        /// Only say what would be done.
+        /// Show the change without applying it.
         #[arg(long)]
         dry_run: bool,
     },
-    /// End the mute of a health code, or of a goal's warning.
+    /// Unmute a health code or a goal's warning.
     Unmute {
-        /// The code, or `GOAL_UNMET:NAME`.
+        /// Health code, or `GOAL_UNMET:NAME`.
         code: String,
-        /// Why and whether.
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
 }

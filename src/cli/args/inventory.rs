@@ -1,50 +1,52 @@
-//! `trued inventory` and its verbs.
+//! Subcommands and flags of `trued inventory`.
 
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `trued inventory`
+/// Arguments of `trued inventory`.
 #[derive(Debug, Args)]
 pub struct InventoryCommand {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
-    pub verb: InventoryVerb,
+    pub verb: InventorySubcommand,
 }
 
-/// What to do with what lies on disks.
+/// Subcommands of `trued inventory`.
 #[derive(Debug, Subcommand)]
-pub enum InventoryVerb {
-    /// Compare disks with the database, and list every difference. Changes nothing. Exit code 3: there are some.
+pub enum InventorySubcommand {
+    /// Compare disks with the database and list every difference. Read-only. Exit code 3 if there
+    /// are differences.
     Verify {
-        /// Whom to ask.
+        /// Database and fileservers to use.
         #[command(flatten)]
-        asked: Asked,
+        sources: InventoryArgs,
     },
-    /// Make the database's rows anew from what lies on disks; rows that are there stay. Changes no disk.
+    /// Rebuild missing database rows from the replicas on disk. Keeps existing rows and does not
+    /// modify disks.
     Import {
-        /// Whom to ask.
+        /// Database and fileservers to use.
         #[command(flatten)]
-        asked: Asked,
-        /// An agent's enrolment file: an empty database gets the fleet's checksum key from it.
+        sources: InventoryArgs,
+        /// Agent credentials file from which an empty database takes the fleet's checksum key.
         #[arg(long, value_name = "FILE")]
         key_from: Option<PathBuf>,
-        /// Only say what would be made.
+        /// Show the rows that would be created without creating them.
         #[arg(long)]
         dry_run: bool,
     },
 }
 
-/// The database, the controller in whose name agents are asked, and which of them.
+/// Selects the database, the agents to query and the controller credentials to query them with.
 #[derive(Debug, Args)]
-pub struct Asked {
-    /// The controller's enrolment file; without it, the one in DIR of --data.
+pub struct InventoryArgs {
+    /// The controller's credentials file. Defaults to the one in the --data directory.
     #[arg(long, value_name = "FILE")]
-    pub enrolment: Option<PathBuf>,
-    /// The database; without it, the configured one, or the one in DIR of --data.
+    pub credentials: Option<PathBuf>,
+    /// Database URL. Defaults to the configured database, or the one in the --data directory.
     #[arg(long, value_name = "URL")]
     pub database_url: Option<String>,
-    /// A fileserver, by name; one that the database does not know as NAME=RACK@URL. May be repeated; none: all that the
-    /// database knows.
+    /// Fileserver name, or NAME=RACK@URL if it is not in the database. May be repeated. Defaults to
+    /// all fileservers in the database.
     #[arg(long = "fileserver", value_name = "NAME")]
     pub fileservers: Vec<String>,
 }

@@ -1,8 +1,9 @@
-//! Slips of whoever types a command: what is no command, or lacks something, is answered with a line that can be typed.
+//! Slips of whoever types a command: what is no command, or lacks something, is answered with a
+//! line that can be typed.
 
 use super::Arguments;
 use crate::goal::header;
-use crate::http::codes::{ALL, muted};
+use crate::http::health_checks::{ALL, muted};
 use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use std::path::{Path, PathBuf};
@@ -13,7 +14,8 @@ const EVACUATE: &str = "write `trued fileserver evacuate NAME`";
 const MUTING: &[&str] = &["ack", "ignore", "mute", "silence", "snooze"];
 const DELETING: &[&str] = &["delete", "drop", "remove", "rm"];
 
-/// Verbs that there are not, each behind its command, and what to do. `WARNING` and `NAME` are as they were named.
+/// Verbs that there are not, each behind its command, and what to do. `WARNING` and `NAME` are as
+/// they were named.
 const VERBS: &[(&str, &[&str], &str)] = &[
     (
         "",
@@ -89,7 +91,8 @@ fn usual(missing: &str) -> Option<&'static str> {
     missing.contains("--for ").then_some("--for 2h")
 }
 
-/// The line as it was typed, with a reason: one that says nothing was none, and a second one is refused.
+/// The line as it was typed, with a reason: one that says nothing was none, and a second one is
+/// refused.
 #[must_use]
 pub fn with_reason(mut line: Vec<String>) -> String {
     if let Some(at) = line.iter().position(|word| word == "--reason") {
@@ -124,12 +127,12 @@ pub fn shell(word: &str) -> String {
 fn warning(name: &str) -> String {
     let is_code = ALL.iter().any(|code| code.eq_ignore_ascii_case(name));
     if name == muted::UNMET {
-        return muted::of_goal("NAME");
+        return muted::goal_mute_name("NAME");
     }
     if is_code || name.contains(':') || !name.contains(|c: char| c.is_ascii_lowercase()) {
         return name.to_owned();
     }
-    muted::of_goal(name)
+    muted::goal_mute_name(name)
 }
 
 /// `trued goal delete NAME`, and `trued delete goal NAME`.
@@ -211,8 +214,8 @@ fn bounded(line: &[String], name: &str) -> Option<String> {
     only_param(&data(line).join("goals").join(format!("{goal}.sql")))
 }
 
-/// `size=100B` and `mode=observe`, which lack their flags. It is the whole command where a reason would be asked for
-/// next.
+/// `size=100B` and `mode=observe`, which lack their flags. It is the whole command where a reason
+/// would be asked for next.
 pub(super) fn bare(line: &[String], at: usize, word: &str) -> String {
     let is_set = set(line).is_some();
     let (name, value) = word.split_once('=').unwrap_or((word, ""));
@@ -238,11 +241,12 @@ pub(super) fn bare(line: &[String], at: usize, word: &str) -> String {
     format!("write {}", flagged.join(" "))
 }
 
-/// `GOAL_UNMET: NAME`, `goal set NAME size 100B` and `goal set NAME.size 100B`: what belongs together and stands apart.
+/// `GOAL_UNMET: NAME`, `goal set NAME size 100B` and `goal set NAME.size 100B`: what belongs
+/// together and stands apart.
 fn apart(line: &[String], at: usize) -> Option<String> {
     let (before, word) = (line.get(at.checked_sub(1)?)?, line.get(at)?);
     if before.trim_end_matches([':', '=']).eq_ignore_ascii_case(muted::UNMET) {
-        return Some(format!("write {}", muted::of_goal(word.trim_start_matches([':', '=']))));
+        return Some(format!("write {}", muted::goal_mute_name(word.trim_start_matches([':', '=']))));
     }
     let (named, name) = set(line).filter(|(named, _)| named + 1 == at)?;
     if let Some((goal, param)) = name.split_once('.') {

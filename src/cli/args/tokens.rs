@@ -1,65 +1,66 @@
-//! `trued token` and `trued audit`: who may, and who did.
+//! Arguments of `trued token` and `trued audit`.
 
-use super::{Change, checked_duration};
+use super::{ChangeArgs, validate_duration};
 use crate::model::operator::OperatorRole;
 use clap::{Args, Subcommand};
 
-/// `trued token`
+/// Arguments of `trued token`.
 #[derive(Debug, Args)]
 pub struct TokenCommand {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
-    pub verb: TokenVerb,
+    pub verb: TokenSubcommand,
 }
 
-/// What to do with tokens.
+/// Subcommands of `trued token`.
 #[derive(Debug, Subcommand)]
-pub enum TokenVerb {
-    /// Make a token and print it: it is shown this once, and kept nowhere.
+pub enum TokenSubcommand {
+    /// Create a token and print it. The token is shown only once and is not stored.
     Create {
-        /// Its name: the audit tells who by it, so it is given once.
+        /// Token name. It identifies the holder in the audit log and cannot be reused.
         name: String,
-        /// What its holder may: viewer (look), operator (steer), admin (say who belongs to the fleet, and who may what).
+        /// Role: viewer (read-only), operator (make changes) or admin (manage fleet membership and
+        /// access).
         #[arg(long, value_name = "ROLE")]
         role: OperatorRole,
-        /// How long it is good; without it, until it is revoked.
-        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = checked_duration)]
+        /// Lifetime of the token. By default it is valid until revoked.
+        #[arg(id = "length", long = "for", value_name = "DURATION", value_parser = validate_duration)]
         length: Option<String>,
-        /// Straight in the database, without the API: for the first one.
+        /// Write directly to this database, bypassing the API. Use this for the first token.
         #[arg(long, value_name = "URL")]
         database_url: Option<String>,
-        /// Why and whether.
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
-    /// List all tokens: whose, what they may, when they were last used; never the tokens themselves.
+    /// List tokens with their names, roles and last use. Never shows the secrets.
     List,
-    /// Withdraw a token at once, and log out every browser that logged in with it.
+    /// Revoke a token immediately and end all of its browser sessions.
     Revoke {
-        /// Its name.
+        /// Token name.
         name: String,
-        /// Why and whether.
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
 }
 
-/// `trued audit`
+/// Arguments of `trued audit`.
 #[derive(Debug, Args)]
-pub struct Audit {
-    /// By this person or program only: a token's name, or local.
+pub struct AuditArgs {
+    /// Filter by actor: a token name, or local.
     #[arg(long, value_name = "NAME")]
-    pub who: Option<String>,
-    /// Of this kind only, such as goal.pause.
+    pub actor: Option<String>,
+    /// Filter by action, such as goal.pause.
     #[arg(long, value_name = "WHAT")]
-    pub what: Option<String>,
-    /// To this repository, fileserver, goal or the like only, by name.
+    pub action: Option<String>,
+    /// Filter by the name of the changed repository, fileserver, goal or other object.
     #[arg(long, value_name = "NAME")]
     pub subject: Option<String>,
-    /// Older than this one, by number.
+    /// Show only entries older than this ID.
     #[arg(long, value_name = "ID")]
     pub before: Option<i64>,
-    /// How many, latest first.
+    /// Maximum number of entries, newest first.
     #[arg(long, default_value_t = 50, value_parser = clap::value_parser!(u16).range(1..=10_000), value_name = "N")]
     pub limit: u16,
 }

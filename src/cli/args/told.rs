@@ -1,9 +1,10 @@
-//! What to say of a command or a flag that there is not, where the nearest by its letters is not what was meant.
+//! What to say of a command or a flag that there is not, where the nearest by its letters is not
+//! what was meant.
 
 use super::{Arguments, slips};
 use crate::config::value;
-use crate::goal::header::{KEYS, MORE_KEYS, is_param};
-use crate::goal::text::{nearest, quoted};
+use crate::goal::header::{KEYS, EXTRA_KEYS, is_valid_param_name};
+use crate::goal::diagnostic::{nearest, shell_quote};
 use crate::goal::value::unit_of_time;
 use crate::model::goal::SubjectKind;
 use clap::CommandFactory as _;
@@ -39,7 +40,8 @@ const VERBS: &[(&[&str], &str)] = &[
     ),
 ];
 
-/// Flags that are called otherwise here: of which verbs of `trued goal`, their names, and what to write.
+/// Flags that are called otherwise here: of which verbs of `trued goal`, their names, and what to
+/// write.
 const FLAGS: &[(&[&str], &[&str], &str)] = &[
     (&["new"], &["condition", "query", "sql"], "the condition is said with --where"),
     (&["new"], &["desc", "description", "title"], "the statement is said with --summary"),
@@ -103,7 +105,8 @@ pub fn told(mut error: clap::Error, line: &[String]) -> clap::Error {
         _ => return error,
     };
     let name = flag.trim_start_matches('-');
-    // What clap offers need not be alike: whoever is a letter off a flag means that one, and others a parameter.
+    // What clap offers need not be alike: whoever is a letter off a flag means that one, and others
+    // a parameter.
     let is_slip = match error.get(ContextKind::SuggestedArg) {
         Some(ContextValue::String(near)) => nearest(name, [near.trim_start_matches('-')]).is_some(),
         _ => false,
@@ -124,8 +127,8 @@ pub fn told(mut error: clap::Error, line: &[String]) -> clap::Error {
     error
 }
 
-/// A command's usage as its help has it. Clap has only what was typed in it, and the flag that it takes an unknown one
-/// for, such as --version.
+/// A command's usage as its help has it. Clap has only what was typed in it, and the flag that it
+/// takes an unknown one for, such as --version.
 fn usage(said: &ContextValue) -> ContextValue {
     let mut all = Arguments::command();
     all.build();
@@ -136,7 +139,8 @@ fn usage(said: &ContextValue) -> ContextValue {
     ContextValue::StyledStr(command.clone().render_usage())
 }
 
-/// What to do instead of a command that there is not: `trued goal create`, or `trued pause` for `trued goal pause`.
+/// What to do instead of a command that there is not: `trued goal create`, or `trued pause` for
+/// `trued goal pause`.
 fn command(line: &[String], word: &str) -> Option<String> {
     let all = Arguments::command();
     let mut before = line.iter().skip(1).take_while(|one| *one != word);
@@ -162,7 +166,7 @@ fn value_meant(error: &clap::Error) -> Option<String> {
         "--param" => {
             let (name, given) = value.split_once(':').filter(|(_, given)| !given.trim().is_empty())?;
             let right = format!("{}={}", name.trim(), given.trim());
-            is_param(name.trim()).then(|| format!("write --param {}", quoted(&right)))
+            is_valid_param_name(name.trim()).then(|| format!("write --param {}", shell_quote(&right)))
         }
         "--subject" => {
             let near = nearest(value, SubjectKind::ALL.iter().map(|one| one.as_str()))?;
@@ -172,7 +176,8 @@ fn value_meant(error: &clap::Error) -> Option<String> {
     }
 }
 
-/// `goal new big repos`, and `goal new big 'bytes > 5'`: a name in two words, or a condition without its flag.
+/// `goal new big repos`, and `goal new big 'bytes > 5'`: a name in two words, or a condition
+/// without its flag.
 fn behind_new(line: &[String], word: &str) -> Option<String> {
     let behind = line.iter().skip_while(|one| *one != "new").skip(1).map(String::as_str);
     let words: Vec<_> = behind.take_while(|one| !one.starts_with('-')).collect();
@@ -180,12 +185,13 @@ fn behind_new(line: &[String], word: &str) -> Option<String> {
         return None;
     }
     if word.contains(['<', '>', '=', ' ']) {
-        return Some(format!("the condition is said with --where {}", quoted(word)));
+        return Some(format!("the condition is said with --where {}", shell_quote(word)));
     }
     Some(format!("a name has no spaces: write {}", words.join("-").to_lowercase()))
 }
 
-/// `--param size=1 GiB`, `--reason the disk is old`: a value that the shell took apart, or one without its flag.
+/// `--param size=1 GiB`, `--reason the disk is old`: a value that the shell took apart, or one
+/// without its flag.
 fn torn(line: &[String], word: &str) -> Option<String> {
     let at = line.iter().position(|one| one == word).filter(|_| !word.starts_with('-'))?;
     let value = line.get(at.checked_sub(1)?)?;
@@ -208,11 +214,12 @@ fn torn(line: &[String], word: &str) -> Option<String> {
     if flag == "--for" {
         return length(line, at, value);
     }
-    let whole = quoted(&whole(line, at, flag, value));
+    let whole = shell_quote(&whole(line, at, flag, value));
     Some(format!("a value with spaces stands in quotes: {flag} {whole}"))
 }
 
-/// All the words of a value that the shell took apart: up to the next flag, and of a parameter up to the next one.
+/// All the words of a value that the shell took apart: up to the next flag, and of a parameter up
+/// to the next one.
 fn whole(line: &[String], at: usize, flag: &str, value: &str) -> String {
     let is_letter = |c: char| c == '-' || c.is_alphabetic();
     let is_flag = |word: &str| word.strip_prefix('-').is_some_and(|name| name.starts_with(is_letter));
@@ -223,12 +230,12 @@ fn whole(line: &[String], at: usize, flag: &str, value: &str) -> String {
 
 /// `size=1GiB`, where parameters may be given.
 fn may_be_param(line: &[String], word: &str) -> bool {
-    let is_named = word.split_once('=').is_some_and(|(name, value)| is_param(name) && !value.is_empty());
+    let is_named = word.split_once('=').is_some_and(|(name, value)| is_valid_param_name(name) && !value.is_empty());
     is_named && matches!(verb(line), Some("new" | "set"))
 }
 
-/// `--for 2 hours` for `--for 2h`, and `--for 2h night`, where a reason lacks its flag. `at`: where the word behind the
-/// value stands.
+/// `--for 2 hours` for `--for 2h`, and `--for 2h night`, where a reason lacks its flag. `at`: where
+/// the word behind the value stands.
 fn length(line: &[String], at: usize, value: &str) -> Option<String> {
     let rest: Vec<_> =
         line.iter().skip(at).map(String::as_str).take_while(|word| !word.starts_with('-')).collect();
@@ -239,7 +246,7 @@ fn length(line: &[String], at: usize, value: &str) -> Option<String> {
     if value::duration(value).is_ok() {
         let has_reason = line.iter().any(|word| word.starts_with("--reason"));
         let lacks_it = verb(line) == Some("pause") && !has_reason;
-        return lacks_it.then(|| format!("why it is done is said with --reason {}", quoted(&rest.join(" "))));
+        return lacks_it.then(|| format!("why it is done is said with --reason {}", shell_quote(&rest.join(" "))));
     }
     let written = format!("{value}{}", unit_of_time(rest.first()?)?);
     value::duration(&written).is_ok().then(|| format!("write --for {written}"))
@@ -251,7 +258,7 @@ fn verb(line: &[String]) -> Option<&str> {
 }
 
 fn tip(line: &[String], flag: &str) -> Option<String> {
-    let is_key = KEYS.iter().chain(&MORE_KEYS).any(|key| *key == flag);
+    let is_key = KEYS.iter().chain(&EXTRA_KEYS).any(|key| *key == flag);
     let is_set = matches!(flag, "mode" | "schedule" | "brake" | "param");
     let verb = verb(line)?;
     let known = FLAGS.iter().find(|(verbs, flags, _)| verbs.contains(&verb) && flags.contains(&flag));
@@ -275,8 +282,8 @@ fn tip(line: &[String], flag: &str) -> Option<String> {
     }
 }
 
-/// `--size 100B` for `--param size=100B`: a parameter's name that was taken for a flag's. A new goal has those that its
-/// condition names.
+/// `--size 100B` for `--param size=100B`: a parameter's name that was taken for a flag's. A new
+/// goal has those that its condition names.
 fn param(line: &[String], name: &str) -> Option<String> {
     let dashed = format!("--{name}");
     let at = line.iter().position(|word| word.split('=').next() == Some(dashed.as_str()))?;
@@ -288,7 +295,7 @@ fn param(line: &[String], name: &str) -> Option<String> {
     let next = || line.get(at + 1).map(String::as_str).filter(|next| !next.starts_with('-'));
     let given = line.get(at).and_then(|word| word.split_once('=')).map(|(_, value)| value);
     let value = given.or_else(next).unwrap_or("VALUE");
-    may_be.then(|| format!("write --param {}", quoted(&format!("{name}={value}"))))
+    may_be.then(|| format!("write --param {}", shell_quote(&format!("{name}={value}"))))
 }
 
 #[cfg(test)]

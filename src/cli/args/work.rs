@@ -1,192 +1,192 @@
-//! Commands about findings, attempts, repairs and limits.
+//! Subcommands and flags for findings, attempts, repairs and limits.
 
-use super::checked_duration;
-use super::verbs::Change;
+use super::validate_duration;
+use super::resources::ChangeArgs;
 use crate::model::finding::FindingState;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 
-/// `trued backlog`
+/// Arguments of `trued backlog`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct Backlog {
-    /// What to do; nothing: list it.
+pub struct BacklogArgs {
+    /// The subcommand to run. Defaults to listing the backlog.
     #[command(subcommand)]
-    pub verb: Option<BacklogVerb>,
-    /// Which findings.
+    pub verb: Option<BacklogSubcommand>,
+    /// Selects the findings to list.
     #[command(flatten)]
-    pub filter: Filter,
-    /// At most so many.
+    pub filter: FindingFilterArgs,
+    /// Maximum number of findings.
     #[arg(long, default_value_t = 100, value_name = "N")]
     pub limit: u32,
 }
 
-/// Which findings are meant; what is not given leaves nothing out.
+/// Filter for findings. An omitted flag matches everything.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Filter {
-    /// Of this goal.
+pub struct FindingFilterArgs {
+    /// Filter by goal.
     #[arg(long)]
     pub goal: Option<String>,
-    /// About this fileserver.
+    /// Filter by fileserver.
     #[arg(long)]
     pub fileserver: Option<String>,
-    /// In this state: waiting, ready, running, held or stuck.
+    /// Filter by state: waiting, ready, running, held or stuck.
     #[arg(long)]
     pub state: Option<FindingState>,
 }
 
-/// Which findings a verb acts on, why, and whether.
+/// Selects the findings that a backlog subcommand acts on.
 #[derive(Debug, Clone, Default, Args)]
-pub struct Choice {
-    /// Findings by number; none: those that the filter matches now.
+pub struct FindingSelectionArgs {
+    /// Finding IDs. Defaults to all findings that currently match the filter.
     #[arg(value_name = "ID")]
     pub ids: Vec<i64>,
-    /// Which findings.
+    /// Selects findings when no IDs are given.
     #[command(flatten)]
-    pub filter: Filter,
-    /// Do not ask for the number of findings.
+    pub filter: FindingFilterArgs,
+    /// Skip the confirmation prompt.
     #[arg(long)]
     pub yes: bool,
-    /// Why and whether.
+    /// Reason and dry-run flags.
     #[command(flatten)]
-    pub change: Change,
+    pub change: ChangeArgs,
 }
 
-/// What to do with the backlog.
+/// Subcommands of `trued backlog`.
 #[derive(Debug, Subcommand)]
-pub enum BacklogVerb {
-    /// Show one finding with its story: evidence, what it waits for, what was tried.
+pub enum BacklogSubcommand {
+    /// Show a finding with its evidence, wait reason and attempt history.
     Show {
-        /// Its number.
+        /// Finding ID.
         id: i64,
     },
-    /// Begin findings anew that are stuck or back off: what was tried no longer counts.
+    /// Retry findings that are stuck or backing off, and reset their attempt counters.
     Retry {
-        /// Which.
+        /// The findings to retry.
         #[command(flatten)]
-        choice: Choice,
+        selection: FindingSelectionArgs,
     },
-    /// End the attempts of findings, and let nothing start for them for a while.
+    /// Cancel the attempts of findings and temporarily block new ones.
     Cancel {
-        /// For how long.
-        #[arg(long = "for", default_value = "1h", value_parser = checked_duration, value_name = "DURATION")]
+        /// How long to block new attempts.
+        #[arg(long = "for", default_value = "1h", value_parser = validate_duration, value_name = "DURATION")]
         wait: String,
-        /// Which.
+        /// The findings to cancel.
         #[command(flatten)]
-        choice: Choice,
+        selection: FindingSelectionArgs,
     },
-    /// Give findings another priority than their goal does.
+    /// Override the priority of findings.
     Bump {
-        /// 0 to 999, higher is sooner.
+        /// Priority from 0 to 999. Higher runs sooner.
         #[arg(long, default_value_t = 999, value_parser = clap::value_parser!(i32).range(0..=999), value_name = "N")]
         priority: i32,
-        /// Which.
+        /// The findings to change.
         #[command(flatten)]
-        choice: Choice,
+        selection: FindingSelectionArgs,
     },
 }
 
-/// `trued attempts`
+/// Arguments of `trued attempts`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
-pub struct Attempts {
-    /// What to do; nothing: list them.
+pub struct AttemptsArgs {
+    /// The subcommand to run. Defaults to listing attempts.
     #[command(subcommand)]
-    pub verb: Option<AttemptVerb>,
-    /// Whether once.
+    pub verb: Option<AttemptSubcommand>,
+    /// Refresh flags.
     #[command(flatten)]
-    pub watch: Watch,
+    pub watch: WatchArgs,
 }
 
-/// Flags of what may be shown again and again.
+/// Flags of commands that can refresh their output.
 #[derive(Debug, Clone, Args)]
-pub struct Watch {
-    /// Show it again and again: drawn anew on a terminal, a line of JSON each time in a pipe.
+pub struct WatchArgs {
+    /// Refresh continuously: redraw on a terminal, or print one JSON line per update in a pipe.
     #[arg(long)]
     pub watch: bool,
-    /// Time between two looks.
-    #[arg(long, default_value = "1s", value_parser = checked_duration, value_name = "DURATION")]
-    pub every: String,
+    /// Refresh interval.
+    #[arg(long, default_value = "1s", value_parser = validate_duration, value_name = "DURATION")]
+    pub interval: String,
 }
 
-/// Flags of `trued status`.
+/// Arguments of `trued status`.
 #[derive(Debug, Clone, Args)]
-pub struct Glance {
-    /// Leave nothing out, though it takes more than 24 lines.
+pub struct StatusArgs {
+    /// Show everything, even if it takes more than 24 lines.
     #[arg(long)]
     pub all: bool,
-    /// Whether it is shown again and again.
+    /// Refresh flags.
     #[command(flatten)]
-    pub watch: Watch,
+    pub watch: WatchArgs,
 }
 
-/// What to do with attempts.
+/// Subcommands of `trued attempts`.
 #[derive(Debug, Subcommand)]
-pub enum AttemptVerb {
-    /// End one; its finding waits a minute.
+pub enum AttemptSubcommand {
+    /// Cancel an attempt. Its finding is deferred for one minute.
     Cancel {
-        /// Its number.
+        /// Attempt ID.
         id: i64,
-        /// Why and whether.
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
 }
 
-/// `trued limits`
+/// Arguments of `trued limits`.
 #[derive(Debug, Args)]
 pub struct LimitsCommand {
-    /// What to do; nothing: show them.
+    /// The subcommand to run. Defaults to showing the limits.
     #[command(subcommand)]
-    pub verb: Option<LimitVerb>,
+    pub verb: Option<LimitSubcommand>,
 }
 
-/// What to do with limits.
+/// Subcommands of `trued limits`.
 #[derive(Debug, Subcommand)]
-pub enum LimitVerb {
-    /// Show all, and who owns each: a file, the configuration, or whoever set it at run time.
+pub enum LimitSubcommand {
+    /// Show every limit and its source: a repair file, the configuration or a run-time override.
     Show,
-    /// Set one while everything runs: it holds within seconds, and until it is unset.
+    /// Override a limit at run time. It applies within seconds and lasts until it is unset.
     Set {
-        /// `REPAIR.KEY` as its file spells it, or `fleet.in_flight`.
+        /// `REPAIR.KEY` as written in the repair file, or `fleet.in_flight`.
         name: String,
-        /// A number; of `bytes_per_second` also 20MiB.
+        /// A number. `bytes_per_second` also accepts a size such as 20MiB.
         value: String,
-        /// Why and whether.
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
-    /// Give one back to its file.
+    /// Remove an override and restore the value from the file.
     Unset {
         /// `REPAIR.KEY`, or `fleet.in_flight`.
         name: String,
-        /// Why and whether.
+        /// Reason and dry-run flags.
         #[command(flatten)]
-        change: Change,
+        change: ChangeArgs,
     },
 }
 
-/// `trued repair`
+/// Arguments of `trued repair`.
 #[derive(Debug, Args)]
 pub struct RepairCommand {
-    /// What to do.
+    /// The subcommand to run.
     #[command(subcommand)]
-    pub verb: RepairVerb,
+    pub verb: RepairSubcommand,
 }
 
-/// What to do with repairs.
+/// Subcommands of `trued repair`.
 #[derive(Debug, Subcommand)]
-pub enum RepairVerb {
+pub enum RepairSubcommand {
     /// List repairs.
     List,
-    /// Show one with its limits.
+    /// Show a repair and its limits.
     Show {
-        /// Its name.
+        /// Repair name.
         name: String,
     },
-    /// Check repair files; none named: those that the configuration names. Exit code 1 when one does not check.
+    /// Validate repair files. Defaults to the configured files. Exit code 1 if a file is invalid.
     Check {
-        /// The files.
+        /// Repair files.
         #[arg(value_name = "FILE")]
         files: Vec<PathBuf>,
     },

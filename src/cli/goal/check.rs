@@ -1,110 +1,111 @@
-//! `trued goal check`: parses, prepares on the real engine, asks for the plan, lints.
+//! `trued goal check`: parses a goal, prepares and plans its query on the real engine, and lints
+//! it.
 
-use super::super::args::{Global, Output};
-use super::super::client::Client;
-use super::super::failure::{Exit, Failure};
-use super::super::{output, program};
+use super::super::args::{GlobalArgs, OutputFormat};
+use super::super::client::ApiClient;
+use super::super::failure::{Exit, CliError};
+use super::super::{output, daemon};
 use super::files;
-use crate::goal::lint::{RULES, Remark};
-use crate::goal::shipped::FILES;
-use crate::goal::{text, trial};
-use crate::http::shapes::{CheckGoal, CheckedGoal};
+use crate::goal::lint::{RULES, LintWarning};
+use crate::goal::builtin::FILES;
+use crate::goal::{diagnostic, dry_run};
+use crate::http::types::{CheckGoalRequest, CheckGoalResponse};
 use anyhow::Context as _;
 use serde::Serialize;
 use std::path::{Path, PathBuf};
 
-/// Largest goal file.
-const LARGEST_FILE: u64 = 1 << 18;
+/// Maximum size of a goal file, in bytes.
+const MAX_FILE_BYTES: u64 = 1 << 18;
 
 #[derive(Serialize)]
-struct Outcome {
+struct GoalCheckOutcome {
     file: String,
-    good: bool,
-    /// Whether it came with the program.
+    valid: bool,
+    /// Whether this is a built-in goal.
     shipped: bool,
     #[serde(flatten)]
-    checked: CheckedGoal,
+    checked: CheckGoalResponse,
 }
 
-/// Checks files, or goals by name; none named: all goals of the directory. Of a goal with a text for each engine that
-/// one is checked which runs, and the others are told.
+/// Checks goals by file or name, or all goals in the directory if none is given. Variants for other
+/// database engines are skipped with a note.
 ///
 /// # Errors
-/// When a file cannot be read, or nobody answers.
-pub async fn run(global: &Global, files: &[PathBuf], database_url: Option<String>) -> anyhow::Result<Exit> {
+/// Fails if a file cannot be read or the API is unreachable.
+pub async fn run(global: &GlobalArgs, files: &[PathBuf], database_url: Option<String>) -> anyhow::Result<Exit> {
     let database_url =
         database_url.map(|url| super::super::settings::database_url(global, Some(&url))).transpose()?;
-    let every = if files.is_empty() { files::all(&files::directory(global)?)? } else { Vec::new() };
-    let named = files.iter().map(|file| files::meant(global, file)).collect::<anyhow::Result<Vec<_>>>()?;
-    let mut all = Vec::new();
-    for file in named.iter().chain(&every) {
+    let directory_files = if files.is_empty() { files::all(&files::directory(global)?)? } else { Vec::new() };
+    let named = files.iter().map(|file| files::resolve_argument(global, file)).collect::<anyhow::Result<Vec<_>>>()?;
+    let mut outcomes = Vec::new();
+    for file in named.iter().chain(&directory_files) {
         let text = read(global, file)?;
         let checked = if let Some(url) = &database_url {
-            here(global, url, file, &text).await?
+            check_on_database(global, url, file, &text).await?
         } else {
-            let ask = CheckGoal { path: file.display().to_string(), text };
-            Client::new(global)?.post(&["goals", "check"], &ask).await?
+            let request = CheckGoalRequest { path: file.display().to_string(), text };
+            ApiClient::new(global)?.post(&["goals", "check"], &request).await?
         };
-        if !files::is_for(file, &checked.engine) {
-            eprintln!("note: {}: not checked, on {} another text runs", file.display(), checked.engine);
+        if !files::applies_to_engine(file, &checked.engine) {
+            eprintln!("note: skipped {}: {} uses another variant", file.display(), checked.engine);
             continue;
         }
-        tell(&checked);
-        let (shipped, good) = (is_shipped(file), is_good(&checked));
-        if shipped && (!good || !checked.remarks.is_empty()) {
-            eprintln!("note: {} is a shipped goal", file.display());
+        print_diagnostics(&checked);
+        let (shipped, good) = (is_builtin(file), is_valid(&checked));
+        if shipped && (!good || !checked.warnings.is_empty()) {
+            eprintln!("note: {} is a built-in goal", file.display());
         }
-        all.push(Outcome { file: file.display().to_string(), good, shipped, checked });
+        outcomes.push(GoalCheckOutcome { file: file.display().to_string(), valid: good, shipped, checked });
     }
-    if all.is_empty() {
-        eprintln!("no goal was checked");
+    if outcomes.is_empty() {
+        eprintln!("no goals were checked");
     }
-    let failed = all.is_empty() || all.iter().any(|one| !one.good);
-    if global.output == Output::Table {
-        for one in all.iter().filter(|one| one.good) {
-            let cost = one.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
-            let shipped = if one.shipped { " (shipped)" } else { "" };
-            output::line(&format!("{}: good{cost}{shipped}", one.file));
+    let failed = outcomes.is_empty() || outcomes.iter().any(|outcome| !outcome.valid);
+    if global.output == OutputFormat::Table {
+        for outcome in outcomes.iter().filter(|outcome| outcome.valid) {
+            let cost = outcome.checked.cost.map_or(String::new(), |cost| format!(", cost {cost:.0}"));
+            let shipped = if outcome.shipped { " (built-in)" } else { "" };
+            output::line(&format!("{}: ok{cost}{shipped}", outcome.file));
         }
     } else {
-        output::answer(global.output, &serde_json::json!({ "files": all }), String::new)?;
+        output::print_value(global.output, &serde_json::json!({ "files": outcomes }), String::new)?;
     }
     Ok(if failed { Exit::Failed } else { Exit::Done })
 }
 
-/// Whether a file has the name of a goal that comes with the program: they lie among those that people write.
-fn is_shipped(file: &Path) -> bool {
+/// Whether the file has the name of a built-in goal. Built-in and custom goals share a directory.
+fn is_builtin(file: &Path) -> bool {
     file.file_name().is_some_and(|name| FILES.iter().any(|(shipped, _)| name == *shipped))
 }
 
-/// Whether nothing refuses it.
-pub fn is_good(checked: &CheckedGoal) -> bool {
-    checked.problem.is_none() && !checked.remarks.iter().any(|remark| remark.refused)
+/// Whether the goal has no error and violates no blocking lint rule.
+pub fn is_valid(checked: &CheckGoalResponse) -> bool {
+    checked.problem.is_none() && !checked.warnings.iter().any(|warning| warning.fatal)
 }
 
-/// Says what is wrong, and what might be.
-pub fn tell(checked: &CheckedGoal) {
+/// Prints the error and lint warnings to stderr.
+pub fn print_diagnostics(checked: &CheckGoalResponse) {
     checked.problem.iter().for_each(|problem| eprintln!("{problem}"));
-    for remark in &checked.remarks {
-        eprintln!("{}", shown(remark));
+    for warning in &checked.warnings {
+        eprintln!("{}", format_warning(warning));
     }
 }
 
-/// A remark with why and what to do.
-pub fn shown(remark: &Remark) -> String {
-    let kind = if remark.refused { "refused" } else { "warning" };
-    format!("{} ({kind}: {})\n  why: {}\n  fix: {}", remark.message, remark.id, remark.why, remark.fix)
+/// Formats a lint warning with its rationale and fix.
+pub fn format_warning(warning: &LintWarning) -> String {
+    let kind = if warning.fatal { "refused" } else { "warning" };
+    format!("{} ({kind}: {})\n  why: {}\n  fix: {}", warning.message, warning.id, warning.rationale, warning.fix)
 }
 
-/// Lists the rules.
+/// Lists the lint rules.
 ///
 /// # Errors
-/// When they cannot be written.
-pub fn rules(global: &Global) -> anyhow::Result<Exit> {
-    output::answer(global.output, &serde_json::json!({ "rules": RULES }), || {
+/// Fails if the output cannot be serialized.
+pub fn rules(global: &GlobalArgs) -> anyhow::Result<Exit> {
+    output::print_value(global.output, &serde_json::json!({ "rules": RULES }), || {
         let rows = RULES.iter().map(|rule| {
             let ignored = if rule.safety { "no" } else { "yes" };
-            vec![rule.id.to_owned(), ignored.to_owned(), rule.why.to_owned(), rule.fix.to_owned()]
+            vec![rule.id.to_owned(), ignored.to_owned(), rule.rationale.to_owned(), rule.fix.to_owned()]
         });
         output::table(&["RULE", "MAY BE IGNORED", "WHY", "FIX"], rows)
     })?;
@@ -114,33 +115,33 @@ pub fn rules(global: &Global) -> anyhow::Result<Exit> {
 /// Reads a goal file.
 ///
 /// # Errors
-/// When it cannot be read or is no goal's length.
-pub fn read(global: &Global, file: &Path) -> anyhow::Result<String> {
-    // Only for a hint: a configuration that cannot be read is no trouble here.
+/// Fails if the file cannot be read or is too large.
+pub fn read(global: &GlobalArgs, file: &Path) -> anyhow::Result<String> {
+    // The directory is only used for a hint, so ignore configuration errors.
     let directory = files::directory(global).ok();
-    if let Some(failure) = files::refused(directory.as_deref(), file) {
+    if let Some(failure) = files::invalid_path_error(directory.as_deref(), file) {
         return Err(failure.into());
     }
     let size = std::fs::metadata(file).with_context(|| format!("reading {}", file.display()))?.len();
-    if size > LARGEST_FILE {
-        let message = format!("{} has {size} bytes; a goal has {LARGEST_FILE} at most", file.display());
-        return Err(Failure::new(Exit::Failed, message).into());
+    if size > MAX_FILE_BYTES {
+        let message = format!("{} is {size} bytes; the limit for a goal file is {MAX_FILE_BYTES}", file.display());
+        return Err(CliError::new(Exit::Failed, message).into());
     }
     let bytes = std::fs::read(file).with_context(|| format!("reading {}", file.display()))?;
-    text::utf8(file, bytes).map_err(|error| Failure::new(Exit::Failed, error.to_string()).into())
+    diagnostic::utf8(file, bytes).map_err(|error| CliError::new(Exit::Failed, error.to_string()).into())
 }
 
-async fn here(global: &Global, url: &str, file: &Path, text: &str) -> anyhow::Result<CheckedGoal> {
+async fn check_on_database(global: &GlobalArgs, url: &str, file: &Path, text: &str) -> anyhow::Result<CheckGoalResponse> {
     let (_, config) = super::super::settings::with_flags(global, &[])?;
     let db = super::super::migrate::open_existing(url).await?;
-    let source = program::asking::source(&config, &db).await?;
-    let repairs = program::files::repairs(global)?;
-    let known = repairs.subjects();
-    let found = match trial::check(file, text, &source, &known).await {
-        Err(problem) if !problem.text => return Err(Failure::new(Exit::Unreachable, problem.message).into()),
-        found => found.map_err(|problem| problem.message),
+    let source = daemon::goal_source::source(&config, &db).await?;
+    let repairs = daemon::files::repairs(global)?;
+    let repair_subjects = repairs.subjects();
+    let result = match dry_run::check(file, text, &source, &repair_subjects).await {
+        Err(problem) if !problem.is_definition_error => return Err(CliError::new(Exit::Unreachable, problem.message).into()),
+        result => result.map_err(|problem| problem.message),
     };
-    Ok(CheckedGoal::of(source.engine(), found))
+    Ok(CheckGoalResponse::new(source.engine(), result))
 }
 
 #[cfg(test)]
@@ -148,8 +149,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_goal_that_came_with_the_program_is_known_among_others() {
-        assert!(is_shipped(Path::new("trued-data/goals/racks-differ.sql")));
-        assert!(!is_shipped(Path::new("trued-data/goals/repositories-are-small.sql")));
+    fn recognizes_builtin_goal_files() {
+        assert!(is_builtin(Path::new("trued-data/goals/racks-differ.sql")));
+        assert!(!is_builtin(Path::new("trued-data/goals/repositories-are-small.sql")));
     }
 }

@@ -1,128 +1,128 @@
-//! `trued goal test`: the cases of goals' fixtures, on databases of their own that are gone afterwards.
+//! `trued goal test`: runs goal fixtures on temporary databases.
 //!
-//! Every goal must have a case that is met and one that is unmet: a goal that was never seen to find anything, or
-//! never seen to be quiet, is not known to work.
+//! Every goal needs one case in which it is met and one in which it is unmet. Otherwise a goal that
+//! always or never reports violations would pass.
 
-use super::super::args::{Global, Output};
-use super::super::failure::{Exit, Failure};
-use super::super::{output, program};
+use super::super::args::{GlobalArgs, OutputFormat};
+use super::super::failure::{Exit, CliError};
+use super::super::{output, daemon};
 use super::{check, files};
 use crate::database::scratch;
 use crate::goal::draft::{self, Texts};
-use crate::goal::fixture::{self, Fixture, Scratch};
+use crate::goal::fixture::{self, Fixture, FixtureDatabase};
 use crate::goal::library::{self, strays};
-use crate::goal::session::Source;
-use crate::goal::text::{did_you_mean, nearest};
-use crate::goal::{Engine, Goal, file, lint};
+use crate::goal::session::GoalEvaluator;
+use crate::goal::diagnostic::{did_you_mean, nearest};
+use crate::goal::{SqlEngine, Goal, file, lint};
 use crate::model::goal::SubjectKind;
 use anyhow::Context as _;
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// Fixtures of no goal that are told.
-const TOLD: usize = 10;
+/// Maximum number of orphaned fixtures to report.
+const MAX_ORPHAN_NOTES: usize = 10;
 
-/// How one case went.
+/// Result of one test case.
 #[derive(Debug, Serialize)]
-struct Outcome {
+struct FixtureCaseOutcome {
     goal: String,
     engine: &'static str,
-    /// None: the goal or its fixture as a whole.
+    /// Case name, or `None` if the result is about the whole goal or fixture.
     case: Option<String>,
-    /// The fixture's file; none: it came to no case.
+    /// Path of the fixture, or `None` if loading failed before any case ran.
     fixture: Option<String>,
     passed: bool,
-    /// Expected (`-`) against returned (`+`), or what is wrong.
+    /// Diff of expected (`-`) and returned (`+`) rows, or an error message.
     diff: Option<String>,
 }
 
-/// Runs fixtures.
+/// Runs the fixtures of the given goals.
 ///
 /// # Errors
-/// When there is no such goal, or a database cannot be made.
-pub async fn run(global: &Global, goals: &[String], postgres: Option<&str>) -> anyhow::Result<Exit> {
-    let files = meant(global, goals)?;
+/// Fails if a goal does not exist or a scratch database cannot be created.
+pub async fn run(global: &GlobalArgs, goals: &[String], postgres: Option<&str>) -> anyhow::Result<Exit> {
+    let files = resolve_goal_files(global, goals)?;
     let mut outcomes = Vec::new();
-    let sqlite = scratch::Scratch::sqlite().await?;
-    on(global, &sqlite, &files, &mut outcomes).await?;
+    let sqlite = scratch::ScratchDatabase::sqlite().await?;
+    run_fixtures(global, &sqlite, &files, &mut outcomes).await?;
     sqlite.close().await;
     if let Some(url) = postgres.filter(|url| !url.is_empty()) {
-        let server = server(url).await?;
-        on(global, &server, &files, &mut outcomes).await?;
-        server.close().await;
+        let postgres_scratch = postgres_scratch(url).await?;
+        run_fixtures(global, &postgres_scratch, &files, &mut outcomes).await?;
+        postgres_scratch.close().await;
     }
-    if global.output == Output::Table {
-        for one in &outcomes {
-            output::line(&shown(one));
+    if global.output == OutputFormat::Table {
+        for entry in &outcomes {
+            output::line(&format_outcome(entry));
         }
     } else {
-        output::answer(global.output, &serde_json::json!({ "results": outcomes }), String::new)?;
+        output::print_value(global.output, &serde_json::json!({ "results": outcomes }), String::new)?;
     }
     if goals.is_empty() {
-        for note in of_no_goal(&files::directory(global)?) {
+        for note in orphaned_fixture_notes(&files::directory(global)?) {
             eprintln!("note: {note}");
         }
     }
-    eprintln!("{}", sum(&outcomes));
-    Ok(if outcomes.iter().all(|one| one.passed) { Exit::Done } else { Exit::Failed })
+    eprintln!("{}", summary(&outcomes));
+    Ok(if outcomes.iter().all(|entry| entry.passed) { Exit::Done } else { Exit::Failed })
 }
 
-/// How many passed and failed, and where the cases stand that failed.
-fn sum(outcomes: &[Outcome]) -> String {
-    let failed: Vec<_> = outcomes.iter().filter(|one| !one.passed).collect();
-    let sum = format!("{} passed, {} failed", outcomes.len() - failed.len(), failed.len());
-    let places: BTreeSet<_> = failed.iter().filter_map(|one| one.fixture.as_deref()).collect();
-    if places.is_empty() {
-        return sum;
+/// Formats the pass and fail counts, and the fixtures that had failures.
+fn summary(outcomes: &[FixtureCaseOutcome]) -> String {
+    let failed: Vec<_> = outcomes.iter().filter(|entry| !entry.passed).collect();
+    let summary = format!("{} passed, {} failed", outcomes.len() - failed.len(), failed.len());
+    let fixture_paths: BTreeSet<_> = failed.iter().filter_map(|entry| entry.fixture.as_deref()).collect();
+    if fixture_paths.is_empty() {
+        return summary;
     }
-    format!("{sum}: see {}", places.into_iter().collect::<Vec<_>>().join(", "))
+    format!("{summary}: see {}", fixture_paths.into_iter().collect::<Vec<_>>().join(", "))
 }
 
-/// A scratch database on the server of `--postgres`.
-async fn server(url: &str) -> anyhow::Result<scratch::Scratch> {
-    is_url(url)?;
-    let made = scratch::Scratch::postgres(url).await;
-    made.context("making a database on the server of --postgres (or TRUED_TEST_POSTGRES_URL)")
+/// Creates a scratch database on the `--postgres` server.
+async fn postgres_scratch(url: &str) -> anyhow::Result<scratch::ScratchDatabase> {
+    validate_postgres_url(url)?;
+    let created = scratch::ScratchDatabase::postgres(url).await;
+    created.context("creating a database on the --postgres (or TRUED_TEST_POSTGRES_URL) server")
 }
 
-/// What stands there is not repeated: it may hold a password.
-fn is_url(url: &str) -> Result<(), Failure> {
+/// Validates the URL. The error does not echo it, because it may contain a password.
+fn validate_postgres_url(url: &str) -> Result<(), CliError> {
     if url.starts_with("postgres://") || url.starts_with("postgresql://") {
         return Ok(());
     }
-    Err(Failure::usage("--postgres (or TRUED_TEST_POSTGRES_URL) is no URL of a PostgreSQL server")
-        .hint("write it like postgres://user@localhost/postgres, of a role that may create databases"))
+    Err(CliError::usage("--postgres (or TRUED_TEST_POSTGRES_URL) is not a PostgreSQL URL")
+        .hint("use a URL such as postgres://user@localhost/postgres, with a role that can create databases"))
 }
 
-fn shown(one: &Outcome) -> String {
-    let word = if one.passed { "ok    " } else { "FAILED" };
-    let case = one.case.as_ref().map_or(String::new(), |case| format!(": {case}"));
-    let diff = one.diff.as_ref().map_or(String::new(), |diff| format!("\n  {}", diff.replace('\n', "\n  ")));
-    format!("{word} {} on {}{case}{diff}", one.goal, one.engine)
+fn format_outcome(entry: &FixtureCaseOutcome) -> String {
+    let status = if entry.passed { "ok    " } else { "FAILED" };
+    let case = entry.case.as_ref().map_or(String::new(), |case| format!(": {case}"));
+    let diff = entry.diff.as_ref().map_or(String::new(), |diff| format!("\n  {}", diff.replace('\n', "\n  ")));
+    format!("{status} {} on {}{case}{diff}", entry.goal, entry.engine)
 }
 
-/// The goal files that are meant, by path.
-fn meant(global: &Global, goals: &[String]) -> anyhow::Result<Vec<PathBuf>> {
+/// Resolves the arguments to goal files.
+fn resolve_goal_files(global: &GlobalArgs, goals: &[String]) -> anyhow::Result<Vec<PathBuf>> {
     let directory = files::directory(global)?;
     if goals.is_empty() {
         return files::all(&directory);
     }
-    goals.iter().map(|goal| files::found(&directory, goal)).collect()
+    goals.iter().map(|goal| files::resolve(&directory, goal)).collect()
 }
 
-async fn on(
-    global: &Global,
-    scratch: &scratch::Scratch,
+async fn run_fixtures(
+    global: &GlobalArgs,
+    scratch: &scratch::ScratchDatabase,
     files: &[PathBuf],
-    outcomes: &mut Vec<Outcome>,
+    outcomes: &mut Vec<FixtureCaseOutcome>,
 ) -> anyhow::Result<()> {
-    let source = Source::new(scratch.url()).map_err(|problem| anyhow::anyhow!(problem.message))?;
-    let mut writer = Scratch::connect(scratch.url()).await.context("connecting to a scratch database")?;
-    let repairs = program::files::repairs(global)?.subjects();
-    for path in files.iter().filter(|path| files::is_for(path, source.engine().as_str())) {
+    let source = GoalEvaluator::new(scratch.url()).map_err(|problem| anyhow::anyhow!(problem.message))?;
+    let mut writer = FixtureDatabase::connect(scratch.url()).await.context("connecting to a scratch database")?;
+    let repairs = daemon::files::repairs(global)?.subjects();
+    for path in files.iter().filter(|path| files::applies_to_engine(path, source.engine().as_str())) {
         let name = file::stem(path).map_or_else(String::new, |(name, _)| name.to_owned());
-        let outcome = |case: Option<&str>, diff: Option<String>| Outcome {
+        let outcome = |case: Option<&str>, diff: Option<String>| FixtureCaseOutcome {
             goal: name.clone(),
             engine: source.engine().as_str(),
             case: case.map(ToOwned::to_owned),
@@ -138,146 +138,146 @@ async fn on(
                 continue;
             }
         };
-        let fixture = match fixture_of(path, &name, goal.subject) {
+        let fixture = match load_fixture(path, &name, goal.subject) {
             Ok(fixture) => fixture,
-            Err(why) => {
-                outcomes.push(outcome(None, Some(why)));
+            Err(reason) => {
+                outcomes.push(outcome(None, Some(reason)));
                 continue;
             }
         };
         let before = outcomes.len();
         for case in &fixture.case {
             let diff = match fixture::run(&mut writer, &source, &goal, case).await {
-                Ok(diff) => diff.map(|diff| diff + &doubts(&goal, source.engine())),
-                Err(error) => Some(super::super::failure::sentence(&error.into())),
+                Ok(diff) => diff.map(|diff| diff + &lint_warnings(&goal, source.engine())),
+                Err(error) => Some(super::super::failure::format_chain(&error.into())),
             };
             outcomes.push(outcome(Some(&case.name), diff));
         }
-        let mut failed = outcomes.iter_mut().skip(before).filter_map(|one| one.diff.as_mut());
+        let mut failed = outcomes.iter_mut().skip(before).filter_map(|entry| entry.diff.as_mut());
         if let Some(last) = failed.next_back()
-            && let Ok(Some(doubt)) = fixture::reversed(&mut writer, &source, &goal, &fixture.case).await
+            && let Ok(Some(warning)) = fixture::reversed(&mut writer, &source, &goal, &fixture.case).await
         {
-            last.extend(["\n", &doubt]);
+            last.extend(["\n", &warning]);
         }
-        outcomes.extend(lack(&fixture, goal.subject).map(|lack| outcome(None, Some(lack))));
-        let place = place_of(path, &name).display().to_string();
-        for one in outcomes.iter_mut().skip(before) {
-            one.fixture = Some(place.clone());
+        outcomes.extend(missing_case_message(&fixture, goal.subject).map(|message| outcome(None, Some(message))));
+        let location = fixture_path(path, &name).display().to_string();
+        for entry in outcomes.iter_mut().skip(before) {
+            entry.fixture = Some(location.clone());
         }
     }
     Ok(())
 }
 
-/// Why a new goal's condition may be the wrong way round, told by its fixture; none: it is not, or cannot be tried here,
-/// as one that PostgreSQL alone can answer.
-pub async fn doubt(file: &Path, texts: &Texts) -> Option<String> {
-    let made = scratch::Scratch::sqlite().await.ok()?;
-    let doubt = doubt_on(made.url(), file, texts).await;
-    made.close().await;
-    doubt
+/// Returns a warning if a new goal's fixture suggests that its condition is inverted. Returns
+/// `None` otherwise, or if the goal cannot run on SQLite.
+pub async fn inversion_warning(file: &Path, texts: &Texts) -> Option<String> {
+    let created = scratch::ScratchDatabase::sqlite().await.ok()?;
+    let inversion_warning = check_inverted_condition(created.url(), file, texts).await;
+    created.close().await;
+    inversion_warning
 }
 
-async fn doubt_on(url: &str, file: &Path, texts: &Texts) -> Option<String> {
-    let source = Source::new(url).ok()?;
-    let mut writer = Scratch::connect(url).await.ok()?;
-    let goal = library::check(file, &texts.goal, &source, &library::Repairs::new()).await.ok()?;
+async fn check_inverted_condition(url: &str, file: &Path, texts: &Texts) -> Option<String> {
+    let source = GoalEvaluator::new(url).ok()?;
+    let mut writer = FixtureDatabase::connect(url).await.ok()?;
+    let goal = library::check(file, &texts.goal, &source, &library::RepairSubjects::new()).await.ok()?;
     let fixture = Fixture::parse_for(file, &texts.fixture, goal.subject).ok()?;
     fixture::reversed(&mut writer, &source, &goal, &fixture.case).await.ok()?
 }
 
-/// Why a goal may return other rows than were meant, a line for each reason: it may be why a case fails.
-fn doubts(goal: &Goal, engine: Engine) -> String {
-    lint::doubts(goal, engine).iter().map(|remark| ["\n", &remark.message].concat()).collect()
+/// Returns lint warnings that may explain a failed case, one per line.
+fn lint_warnings(goal: &Goal, engine: SqlEngine) -> String {
+    lint::correctness_warnings(goal, engine).iter().map(|warning| ["\n", &warning.message].concat()).collect()
 }
 
-/// Where the fixture of a goal's file stands.
-fn place_of(path: &Path, name: &str) -> PathBuf {
+/// Returns the path of the fixture for a goal file.
+fn fixture_path(path: &Path, name: &str) -> PathBuf {
     path.with_file_name("tests").join(format!("{name}.toml"))
 }
 
-fn fixture_of(path: &Path, name: &str, kind: SubjectKind) -> Result<Fixture, String> {
-    let place = place_of(path, name);
-    let text = std::fs::read_to_string(&place).map_err(|error| unread(&place, name, kind, &error))?;
-    Fixture::parse_for(&place, &text, kind).map_err(|error| error.to_string())
+fn load_fixture(path: &Path, name: &str, kind: SubjectKind) -> Result<Fixture, String> {
+    let location = fixture_path(path, name);
+    let text = std::fs::read_to_string(&location).map_err(|error| read_error_message(&location, name, kind, &error))?;
+    Fixture::parse_for(&location, &text, kind).map_err(|error| error.to_string())
 }
 
-/// Which case a fixture lacks: with one kind alone a goal that returns everything, or nothing, would pass.
-fn lack(fixture: &Fixture, kind: SubjectKind) -> Option<String> {
-    let is_any = |is_met: bool| fixture.case.iter().any(|case| case.expect.is_empty() == is_met);
-    if !is_any(true) {
+/// Describes the kind of case that the fixture lacks. With only one kind, a goal that returns
+/// everything or nothing would pass.
+fn missing_case_message(fixture: &Fixture, kind: SubjectKind) -> Option<String> {
+    let has_case = |is_met: bool| fixture.case.iter().any(|case| case.expect.is_empty() == is_met);
+    if !has_case(true) {
         return Some(
-            "the fixture needs another [[case]], in which nothing is wrong: it says expect = []".to_owned(),
+            "the fixture needs a [[case]] without violations: expect = []".to_owned(),
         );
     }
     let example = match kind {
-        SubjectKind::Repository => "expect = [\"p\"], p a repository of the case",
-        SubjectKind::Replica => "expect = [\"p@a\"], p a repository of the case and a a fileserver",
-        SubjectKind::Fileserver => "expect = [\"a\"], a a fileserver of the case",
-        SubjectKind::Key => "expect = [\"…\"], a key that the goal returns",
+        SubjectKind::Repository => "expect = [\"p\"], where p is a repository in the case",
+        SubjectKind::Replica => "expect = [\"p@a\"], where p is a repository and a is a fileserver in the case",
+        SubjectKind::Fileserver => "expect = [\"a\"], where a is a fileserver in the case",
+        SubjectKind::Key => "expect = [\"…\"], with a key that the goal returns",
     };
     let message =
-        || format!("the fixture needs another [[case]], in which something is wrong: it says {example}");
-    (!is_any(false)).then(message)
+        || format!("the fixture needs a [[case]] with a violation: {example}");
+    (!has_case(false)).then(message)
 }
 
-/// Fixtures of which no goal has the name, a sentence for each: their cases are run by nobody.
-fn of_no_goal(directory: &Path) -> Vec<String> {
+/// Returns a note for each fixture that matches no goal and therefore never runs.
+fn orphaned_fixture_notes(directory: &Path) -> Vec<String> {
     let goals = files::names(directory);
     let tests = directory.join("tests");
-    let mut idle: Vec<_> =
-        fixtures(&tests).into_iter().filter(|name| goals.binary_search(name).is_err()).collect();
-    idle.sort();
+    let mut orphans: Vec<_> =
+        fixture_names(&tests).into_iter().filter(|name| goals.binary_search(name).is_err()).collect();
+    orphans.sort();
     let note = |name: &String| {
-        let near = did_you_mean(name, goals.iter().map(String::as_str));
-        let place = tests.join(format!("{name}.toml"));
-        let place = place.display();
-        let then = if near.is_empty() { format!("; if it was removed, delete {place}") } else { near };
-        format!("{place} was not run: there is no goal \"{name}\"{then}")
+        let suggestion = did_you_mean(name, goals.iter().map(String::as_str));
+        let location = tests.join(format!("{name}.toml"));
+        let location = location.display();
+        let advice = if suggestion.is_empty() { format!("; if it was removed, delete {location}") } else { suggestion };
+        format!("{location} was not run: there is no goal \"{name}\"{advice}")
     };
-    idle.iter().take(TOLD).map(note).collect()
+    orphans.iter().take(MAX_ORPHAN_NOTES).map(note).collect()
 }
 
-/// The names of the fixtures of a directory.
-fn fixtures(tests: &Path) -> Vec<String> {
+/// Returns the names of the fixtures in a directory.
+fn fixture_names(tests: &Path) -> Vec<String> {
     let entries = std::fs::read_dir(tests).into_iter().flatten();
     entries
         .filter_map(|entry| Some(entry.ok()?.file_name().to_str()?.strip_suffix(".toml")?.to_owned()))
         .collect()
 }
 
-/// Why a fixture could not be read, and what was meant, if one beside it is called alike.
-fn unread(place: &Path, name: &str, kind: SubjectKind, error: &std::io::Error) -> String {
+/// Explains why a fixture could not be read, and suggests a similarly named file.
+fn read_error_message(location: &Path, name: &str, kind: SubjectKind, error: &std::io::Error) -> String {
     if error.kind() != std::io::ErrorKind::NotFound {
-        return format!("{}: {error}", place.display());
+        return format!("{}: {error}", location.display());
     }
-    let goals = place.parent().and_then(Path::parent);
+    let goals = location.parent().and_then(Path::parent);
     if let Some(found) = goals.and_then(|goals| strays::fixture_astray(goals, name)) {
-        let (found, place) = (found.display(), place.display());
-        return format!("there is no fixture {place}; {found} is where nobody looks: move it there");
+        let (found, location) = (found.display(), location.display());
+        return format!("missing fixture {location}; move {found} there");
     }
-    let names = place.parent().map(fixtures).unwrap_or_default();
-    let is_alike = |one: &&String| one.to_lowercase().replace(['_', ' '], "-") == name;
+    let names = location.parent().map(fixture_names).unwrap_or_default();
+    let is_alike = |entry: &&String| entry.to_lowercase().replace(['_', ' '], "-") == name;
     if let Some(found) = names.iter().find(is_alike) {
-        let found = place.with_file_name(format!("{found}.toml"));
-        return format!("there is no fixture {}: rename {} to it", place.display(), found.display());
+        let found = location.with_file_name(format!("{found}.toml"));
+        return format!("missing fixture {}: rename {} to it", location.display(), found.display());
     }
-    // One of another goal stays where it is.
+    // Do not suggest renaming another goal's fixture.
     let known = goals.map(files::names).unwrap_or_default();
-    let idle = names.iter().filter(|one| known.binary_search(one).is_err());
-    if let Some(found) = nearest(name, idle.map(String::as_str)) {
-        let found = place.with_file_name(format!("{found}.toml"));
+    let orphans = names.iter().filter(|entry| known.binary_search(entry).is_err());
+    if let Some(found) = nearest(name, orphans.map(String::as_str)) {
+        let found = location.with_file_name(format!("{found}.toml"));
         return format!(
-            "there is no fixture {}: rename {} to it, if that one is meant",
-            place.display(),
+            "missing fixture {}: rename {} to it if that is the intended file",
+            location.display(),
             found.display()
         );
     }
-    let place = place.display();
+    let location = location.display();
     match draft::fixture(kind, name) {
-        Some(text) => format!("there is no fixture {place}; write it, such as:\n{}", text.trim_end()),
+        Some(text) => format!("missing fixture {location}; create it, for example:\n{}", text.trim_end()),
         None => format!(
-            "there is no fixture {place}; a goal has a case that is met and one that is unmet: \
-             docs/reference/fixtures.md"
+            "missing fixture {location}; a goal needs one met and one unmet case, see docs/reference/fixtures.md"
         ),
     }
 }
@@ -289,19 +289,19 @@ mod tests {
 
     const MET: &str = "[[case]]\nname = \"met\"\nexpect = []\n";
 
-    fn of(kind: SubjectKind, text: Option<&str>) -> String {
+    fn fixture_problem(kind: SubjectKind, text: Option<&str>) -> String {
         let directory = tempfile::tempdir().unwrap();
         std::fs::create_dir(directory.path().join("tests")).unwrap();
         let name = if text.is_some() { "repositories-are-small" } else { "repositories-are-smal" };
         std::fs::write(directory.path().join(format!("tests/{name}.toml")), text.unwrap_or(MET)).unwrap();
         let path = directory.path().join("repositories-are-small.sql");
-        let read = fixture_of(&path, "repositories-are-small", kind);
-        read.map_or_else(|why| why, |fixture| lack(&fixture, kind).unwrap_or_default())
+        let read = load_fixture(&path, "repositories-are-small", kind);
+        read.map_or_else(|reason| reason, |fixture| missing_case_message(&fixture, kind).unwrap_or_default())
     }
 
     #[test]
-    fn the_sum_names_the_fixtures_of_what_failed_each_once() {
-        let one = |fixture: Option<&str>, passed| Outcome {
+    fn summary_lists_each_failed_fixture_once() {
+        let entry = |fixture: Option<&str>, passed| FixtureCaseOutcome {
             goal: "x".into(),
             engine: "sqlite",
             case: None,
@@ -309,61 +309,61 @@ mod tests {
             passed,
             diff: None,
         };
-        let all = [one(Some("a.toml"), true), one(Some("b.toml"), false), one(Some("b.toml"), false)];
-        assert_eq!(sum(&all), "1 passed, 2 failed: see b.toml");
-        assert_eq!(sum(&all[..1]), "1 passed, 0 failed");
-        assert_eq!(sum(&[one(None, false)]), "0 passed, 1 failed");
+        let all = [entry(Some("a.toml"), true), entry(Some("b.toml"), false), entry(Some("b.toml"), false)];
+        assert_eq!(summary(&all), "1 passed, 2 failed: see b.toml");
+        assert_eq!(summary(&all[..1]), "1 passed, 0 failed");
+        assert_eq!(summary(&[entry(None, false)]), "0 passed, 1 failed");
     }
 
     #[test]
-    fn a_fixture_that_is_missing_or_proves_little_is_told_with_what_to_write() {
-        let missing = of(SubjectKind::Repository, None);
-        assert!(missing.starts_with("there is no fixture ") && !missing.contains("os error"), "{missing}");
+    fn reports_missing_or_incomplete_fixture() {
+        let missing = fixture_problem(SubjectKind::Repository, None);
+        assert!(missing.starts_with("missing fixture ") && !missing.contains("os error"), "{missing}");
         assert!(
             missing.contains("small.toml: rename ")
-                && missing.ends_with("-smal.toml to it, if that one is meant"),
+                && missing.ends_with("-smal.toml to it if that is the intended file"),
             "{missing}"
         );
-        let quiet = of(SubjectKind::Replica, Some(MET));
-        assert!(quiet.contains("in which something is wrong: it says expect = [\"p@a\"]"), "{quiet}");
-        let loud = of(SubjectKind::Key, Some(&MET.replace("[]", "[\"k\"]")));
-        assert!(loud.ends_with("in which nothing is wrong: it says expect = []"), "{loud}");
+        let only_met = fixture_problem(SubjectKind::Replica, Some(MET));
+        assert!(only_met.contains("with a violation: expect = [\"p@a\"]"), "{only_met}");
+        let only_unmet = fixture_problem(SubjectKind::Key, Some(&MET.replace("[]", "[\"k\"]")));
+        assert!(only_unmet.ends_with("without violations: expect = []"), "{only_unmet}");
         let both = format!("{MET}{}", MET.replace("[]", "[\"k\"]").replace("\"met\"", "\"unmet\""));
-        assert_eq!(of(SubjectKind::Key, Some(&both)), "");
+        assert_eq!(fixture_problem(SubjectKind::Key, Some(&both)), "");
     }
 
     #[test]
-    fn a_fixture_that_is_gone_is_told_with_one_to_begin_with() {
+    fn missing_fixture_error_includes_template() {
         let directory = tempfile::tempdir().unwrap();
-        let said = |kind| fixture_of(&directory.path().join("x.sql"), "x", kind).unwrap_err();
-        let one = said(SubjectKind::Repository);
-        assert!(one.contains("write it, such as:\n# Small") && one.contains("\n[[case]]\n"), "{one}");
-        assert!(said(SubjectKind::Key).contains("docs/reference/fixtures.md"));
+        let message = |kind| load_fixture(&directory.path().join("x.sql"), "x", kind).unwrap_err();
+        let entry = message(SubjectKind::Repository);
+        assert!(entry.contains("create it, for example:\n# Small") && entry.contains("\n[[case]]\n"), "{entry}");
+        assert!(message(SubjectKind::Key).contains("docs/reference/fixtures.md"));
     }
 
     #[test]
-    fn a_fixture_that_lies_elsewhere_is_named_with_the_place_where_it_belongs() {
+    fn reports_misplaced_fixture() {
         let directory = tempfile::tempdir().unwrap();
         std::fs::write(directory.path().join("x.toml"), MET).unwrap();
-        let said = fixture_of(&directory.path().join("x.sql"), "x", SubjectKind::Key).unwrap_err();
-        let (is, belongs) = (directory.path().join("x.toml"), directory.path().join("tests/x.toml"));
-        let (is, belongs) = (is.display(), belongs.display());
-        assert_eq!(said, format!("there is no fixture {belongs}; {is} is where nobody looks: move it there"));
+        let message = load_fixture(&directory.path().join("x.sql"), "x", SubjectKind::Key).unwrap_err();
+        let (actual_path, expected_path) = (directory.path().join("x.toml"), directory.path().join("tests/x.toml"));
+        let (actual_path, expected_path) = (actual_path.display(), expected_path.display());
+        assert_eq!(message, format!("missing fixture {expected_path}; move {actual_path} there"));
     }
 
     #[test]
-    fn a_fixture_with_underscores_for_hyphens_is_to_be_renamed() {
+    fn suggests_renaming_fixture_with_underscores() {
         let directory = tempfile::tempdir().unwrap();
         let tests = directory.path().join("tests");
         std::fs::create_dir(&tests).unwrap();
         std::fs::write(tests.join("a_b.toml"), MET).unwrap();
-        let said = fixture_of(&directory.path().join("a-b.sql"), "a-b", SubjectKind::Key).unwrap_err();
-        let (is, belongs) = (tests.join("a_b.toml"), tests.join("a-b.toml"));
-        assert_eq!(said, format!("there is no fixture {}: rename {} to it", belongs.display(), is.display()));
+        let message = load_fixture(&directory.path().join("a-b.sql"), "a-b", SubjectKind::Key).unwrap_err();
+        let (actual_path, expected_path) = (tests.join("a_b.toml"), tests.join("a-b.toml"));
+        assert_eq!(message, format!("missing fixture {}: rename {} to it", expected_path.display(), actual_path.display()));
     }
 
     #[test]
-    fn a_fixture_that_no_goal_has_is_told_with_what_was_meant() {
+    fn reports_orphaned_fixture() {
         let directory = tempfile::tempdir().unwrap();
         let tests = directory.path().join("tests");
         std::fs::create_dir(&tests).unwrap();
@@ -372,21 +372,21 @@ mod tests {
             std::fs::write(tests.join(format!("{name}.toml")), MET).unwrap();
         }
         std::fs::write(tests.join("notes.txt"), MET).unwrap();
-        assert_eq!(of_no_goal(directory.path()), Vec::<String>::new());
-        let slip = tests.join("repositories-are-smal.toml");
-        std::fs::rename(tests.join("repositories-are-small.toml"), &slip).unwrap();
-        let meant = "there is no goal \"repositories-are-smal\"; did you mean \"repositories-are-small\"?";
-        assert_eq!(of_no_goal(directory.path()), [format!("{} was not run: {meant}", slip.display())]);
-        let left = tests.join("zorkmid.toml");
-        std::fs::rename(&slip, &left).unwrap();
-        let left = left.display();
-        let said =
-            format!("{left} was not run: there is no goal \"zorkmid\"; if it was removed, delete {left}");
-        assert_eq!(of_no_goal(directory.path()), [said]);
+        assert_eq!(orphaned_fixture_notes(directory.path()), Vec::<String>::new());
+        let misspelled = tests.join("repositories-are-smal.toml");
+        std::fs::rename(tests.join("repositories-are-small.toml"), &misspelled).unwrap();
+        let suggestion = "there is no goal \"repositories-are-smal\"; did you mean \"repositories-are-small\"?";
+        assert_eq!(orphaned_fixture_notes(directory.path()), [format!("{} was not run: {suggestion}", misspelled.display())]);
+        let leftover = tests.join("zorkmid.toml");
+        std::fs::rename(&misspelled, &leftover).unwrap();
+        let leftover = leftover.display();
+        let message =
+            format!("{leftover} was not run: there is no goal \"zorkmid\"; if it was removed, delete {leftover}");
+        assert_eq!(orphaned_fixture_notes(directory.path()), [message]);
     }
 
     #[tokio::test]
-    async fn a_new_goal_whose_condition_is_the_wrong_way_round_is_told() {
+    async fn warns_about_inverted_condition() {
         let params = [("size".to_owned(), "1GiB".to_owned())];
         for (condition, is_reversed) in
             [("bytes <= :size", true), ("bytes > :size", false), ("bytes > 1", false)]
@@ -399,24 +399,24 @@ mod tests {
                 condition,
                 params: &params,
             };
-            let said = doubt(Path::new("small.sql"), &draft.texts().unwrap()).await;
-            let told = said.as_ref().is_some_and(|said| said.contains("the condition the wrong way round?"));
-            assert_eq!(told, is_reversed, "{condition}: {said:?}");
+            let message = inversion_warning(Path::new("small.sql"), &draft.texts().unwrap()).await;
+            let warned = message.as_ref().is_some_and(|message| message.contains("the condition the wrong way round?"));
+            assert_eq!(warned, is_reversed, "{condition}: {message:?}");
         }
     }
 
     #[test]
-    fn a_server_that_is_no_url_is_told_with_its_flag() {
-        let failure = is_url("localhost").unwrap_err();
+    fn rejects_invalid_postgres_url() {
+        let failure = validate_postgres_url("localhost").unwrap_err();
         assert!(failure.message.starts_with("--postgres ") && failure.hint.is_some(), "{failure:?}");
-        assert_eq!(is_url("postgres://localhost/postgres"), Ok(()));
+        assert_eq!(validate_postgres_url("postgres://localhost/postgres"), Ok(()));
     }
 
     #[test]
-    fn an_expected_name_that_the_case_does_not_give_is_told_before_anything_runs() {
+    fn rejects_unknown_expected_subject_before_running() {
         let text = format!("{MET}[[case]]\nname = \"few\"\nexpect = [\"zorkmid\"]\n");
-        let wrong = of(SubjectKind::Repository, Some(&text));
-        let said = "small.toml:6:11: case \"few\": expect: the case has no repository \"zorkmid\" (it has no repositories)";
-        assert!(wrong.ends_with(said), "{wrong}");
+        let error = fixture_problem(SubjectKind::Repository, Some(&text));
+        let message = "small.toml:6:11: case \"few\": expect: the case has no repository \"zorkmid\" (it has no repositories)";
+        assert!(error.ends_with(message), "{error}");
     }
 }

@@ -1,150 +1,150 @@
-//! Finding repositories below paths: bare and ordinary ones, to a bounded depth. Links are not
-//! followed; what is not looked into is told.
+//! Finds bare and non-bare repositories under a set of paths, to a limited depth. Symlinks are not
+//! followed, and skipped paths are reported.
 
-use super::super::failure::Failure;
-use crate::goal::text::nearest;
+use super::super::failure::CliError;
+use crate::goal::diagnostic::nearest;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
 use std::path::{Path, PathBuf};
 
-/// Directories below a path that are looked into.
-const DEEPEST: usize = 8;
+/// Maximum search depth below a path.
+const MAX_DEPTH: usize = 8;
 
-/// Most repositories of one command.
-const MOST: usize = 100_000;
+/// Maximum number of repositories per command.
+const MAX_REPOSITORIES: usize = 100_000;
 
-/// What is at or below some paths.
+/// Result of a search for repositories.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Found {
-    /// Repositories, each once, sorted within each path.
+pub struct FoundRepositories {
+    /// Repositories without duplicates, sorted within each search path.
     pub repositories: Vec<PathBuf>,
-    /// What was not looked into though repositories may be there, and why.
+    /// Skipped paths that may contain repositories, each with the reason.
     pub skipped: Vec<(PathBuf, String)>,
 }
 
-/// All repositories at or below these paths.
+/// Finds all repositories at or under `paths`.
 ///
 /// # Errors
-/// When a path is not there, or nothing at or below it is a repository or may hold one.
-pub fn below(paths: &[PathBuf]) -> anyhow::Result<Found> {
-    let tops: Vec<_> = paths.iter().filter_map(|path| std::fs::canonicalize(path).ok()).collect();
-    let mut found = Found::default();
+/// Fails if a path does not exist or cannot contain a repository.
+pub fn search(paths: &[PathBuf]) -> anyhow::Result<FoundRepositories> {
+    let roots: Vec<_> = paths.iter().filter_map(|path| std::fs::canonicalize(path).ok()).collect();
+    let mut found = FoundRepositories::default();
     for path in paths {
         if !path.exists() {
-            return Err(Failure::usage(format!("there is no {}{}", path.display(), near(path))).into());
+            return Err(CliError::usage(format!("no such path: {}{}", path.display(), suggest_sibling(path))).into());
         }
         let before = (found.repositories.len(), found.skipped.len());
-        walk(path, DEEPEST, &tops, &mut found);
+        walk(path, MAX_DEPTH, &roots, &mut found);
         if before == (found.repositories.len(), found.skipped.len()) {
-            return Err(Failure::usage(format!(
-                "neither {} nor anything below it is a repository",
+            return Err(CliError::usage(format!(
+                "no repository found at or under {}",
                 path.display()
             ))
             .into());
         }
-        if found.repositories.len() > MOST {
-            return Err(Failure::usage(format!("more than {MOST} repositories; name fewer at a time")).into());
+        if found.repositories.len() > MAX_REPOSITORIES {
+            return Err(CliError::usage(format!("more than {MAX_REPOSITORIES} repositories found; import fewer at a time")).into());
         }
     }
     let mut seen = BTreeSet::new();
-    found.repositories.retain(|path| seen.insert(own(path)));
+    found.repositories.retain(|path| seen.insert(canonical_directory(path)));
     Ok(found)
 }
 
-/// What is beside a path that is not there, and called nearly so.
-fn near(path: &Path) -> String {
+/// Suggests a similarly named sibling of a missing path.
+fn suggest_sibling(path: &Path) -> String {
     let Some(name) = path.file_name().and_then(OsStr::to_str) else { return String::new() };
-    let beside = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let inner = directories(beside).map(|(inner, _)| inner).unwrap_or_default();
-    let names = inner.iter().filter_map(|one| one.file_name()?.to_str());
-    // A bare repository is often named without its ending.
+    let parent_directory = path.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let subdirectories = directories(parent_directory).map(|(subdirectories, _)| subdirectories).unwrap_or_default();
+    let names = subdirectories.iter().filter_map(|candidate| candidate.file_name()?.to_str());
+    // Users often omit the `.git` suffix of a bare repository.
     let bare = format!("{name}.git");
-    let meant = names.clone().find(|one| *one == bare).or_else(|| nearest(name, names));
-    meant
-        .map_or_else(String::new, |meant| format!("; did you mean {}?", path.with_file_name(meant).display()))
+    let suggestion = names.clone().find(|candidate| *candidate == bare).or_else(|| nearest(name, names));
+    suggestion
+        .map_or_else(String::new, |suggestion| format!("; did you mean {}?", path.with_file_name(suggestion).display()))
 }
 
-/// `tops`: all that is looked into.
-fn walk(path: &Path, deeper: usize, tops: &[PathBuf], into: &mut Found) {
+/// Searches `path` recursively. `roots` are the canonical search paths.
+fn walk(path: &Path, depth_left: usize, roots: &[PathBuf], found: &mut FoundRepositories) {
     if is_repository(path) {
-        into.repositories.push(path.to_owned());
+        found.repositories.push(path.to_owned());
         return;
     }
-    if into.repositories.len() > MOST {
+    if found.repositories.len() > MAX_REPOSITORIES {
         return;
     }
-    let (inner, links) = match directories(path) {
+    let (subdirectories, links) = match directories(path) {
         Ok(both) => both,
         Err(error) => {
-            into.skipped.push((path.to_owned(), format!("it cannot be read: {error}")));
+            found.skipped.push((path.to_owned(), format!("cannot read the directory: {error}")));
             return;
         }
     };
-    // What a link leads to may be found at its own place.
+    // A symlink target inside a search path is found anyway.
     let is_found = |link: &PathBuf| {
-        std::fs::canonicalize(link).is_ok_and(|target| tops.iter().any(|top| target.starts_with(top)))
+        std::fs::canonicalize(link).is_ok_and(|target| roots.iter().any(|root| target.starts_with(root)))
     };
     for link in links.into_iter().filter(|link| !is_found(link)) {
-        into.skipped.push((link, "it is a link, which is followed only where it is named itself".to_owned()));
+        found.skipped.push((link, "symlinks are followed only when passed as arguments".to_owned()));
     }
-    if deeper == 0 {
-        if !inner.is_empty() {
+    if depth_left == 0 {
+        if !subdirectories.is_empty() {
             let why =
-                format!("what is more than {DEEPEST} directories deep is not looked into: name it itself");
-            into.skipped.push((path.to_owned(), why));
+                format!("the search stops at a depth of {MAX_DEPTH} directories; pass this path as an argument");
+            found.skipped.push((path.to_owned(), why));
         }
         return;
     }
-    for path in inner {
-        walk(&path, deeper - 1, tops, into);
+    for path in subdirectories {
+        walk(&path, depth_left - 1, roots, found);
     }
 }
 
-/// Directories in a directory, and links that do not lead to a file; both sorted.
+/// Returns the sorted subdirectories, and the sorted symlinks that do not point to a file.
 fn directories(path: &Path) -> std::io::Result<(Vec<PathBuf>, Vec<PathBuf>)> {
-    let (mut inner, mut links) = (Vec::new(), Vec::new());
+    let (mut subdirectories, mut links) = (Vec::new(), Vec::new());
     if path.is_file() {
-        return Ok((inner, links));
+        return Ok((subdirectories, links));
     }
     for entry in std::fs::read_dir(path)? {
         let entry = entry?;
         let kind = entry.file_type()?;
         if kind.is_dir() {
-            inner.push(entry.path());
+            subdirectories.push(entry.path());
         } else if kind.is_symlink() && !entry.path().is_file() {
             links.push(entry.path());
         }
     }
-    inner.sort();
+    subdirectories.sort();
     links.sort();
-    Ok((inner, links))
+    Ok((subdirectories, links))
 }
 
-/// For each repository whose name another one would have too: that other one.
+/// Maps each repository whose name collides to another repository with that name.
 #[must_use]
-pub fn namesakes(named: &[(PathBuf, String)]) -> BTreeMap<&Path, &Path> {
+pub fn name_collisions(named: &[(PathBuf, String)]) -> BTreeMap<&Path, &Path> {
     let mut first: BTreeMap<&str, &Path> = BTreeMap::new();
-    let mut namesakes = BTreeMap::new();
+    let mut name_collisions = BTreeMap::new();
     for (path, name) in named {
         match first.entry(name) {
             Entry::Vacant(free) => {
                 free.insert(path);
             }
             Entry::Occupied(taken) => {
-                namesakes.insert(path.as_path(), *taken.get());
-                namesakes.entry(*taken.get()).or_insert(path.as_path());
+                name_collisions.insert(path.as_path(), *taken.get());
+                name_collisions.entry(*taken.get()).or_insert(path.as_path());
             }
         }
     }
-    namesakes
+    name_collisions
 }
 
 fn is_repository(path: &Path) -> bool {
     path.join(".git").exists() || is_git_directory(path)
 }
 
-/// Whether a directory looks like git's own.
+/// Whether `path` looks like a Git directory.
 #[must_use]
 pub fn is_git_directory(path: &Path) -> bool {
     path.join("HEAD").symlink_metadata().is_ok()
@@ -152,21 +152,21 @@ pub fn is_git_directory(path: &Path) -> bool {
         && path.join("refs").is_dir()
 }
 
-/// A repository's own directory, by whatever path it was named.
-fn own(path: &Path) -> PathBuf {
-    let whole = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
-    if whole.file_name().is_some_and(|name| name == ".git") {
-        whole.parent().unwrap_or(&whole).to_owned()
+/// Returns a repository's canonical directory.
+fn canonical_directory(path: &Path) -> PathBuf {
+    let canonical = std::fs::canonicalize(path).unwrap_or_else(|_| path.to_owned());
+    if canonical.file_name().is_some_and(|name| name == ".git") {
+        canonical.parent().unwrap_or(&canonical).to_owned()
     } else {
-        whole
+        canonical
     }
 }
 
-/// A repository's name: that of its directory, without `.git`.
+/// Derives a repository's name from its directory, without `.git`.
 #[must_use]
 pub fn name_of(path: &Path) -> String {
-    let own = own(path);
-    let name = own.file_name().unwrap_or_default().to_string_lossy().into_owned();
+    let canonical_directory = canonical_directory(path);
+    let name = canonical_directory.file_name().unwrap_or_default().to_string_lossy().into_owned();
     name.strip_suffix(".git").filter(|rest| !rest.is_empty()).unwrap_or(&name).to_owned()
 }
 
@@ -176,81 +176,81 @@ mod tests {
     use std::os::unix::fs::PermissionsExt as _;
 
     fn bare(path: &Path) {
-        for inner in ["objects", "refs"] {
-            std::fs::create_dir_all(path.join(inner)).unwrap();
+        for name in ["objects", "refs"] {
+            std::fs::create_dir_all(path.join(name)).unwrap();
         }
         std::fs::write(path.join("HEAD"), "ref: refs/heads/main\n").unwrap();
     }
 
     #[test]
-    fn bare_and_ordinary_repositories_are_found_and_not_looked_into() {
+    fn finds_repositories_without_descending_into_them() {
         let directory = tempfile::tempdir().unwrap();
-        let top = directory.path();
-        bare(&top.join("b/bare.git"));
-        bare(&top.join("a/ordinary/.git"));
-        bare(&top.join("a/ordinary/vendored.git"));
-        std::os::unix::fs::symlink(top, top.join("a/loop")).unwrap();
-        let found = below(&[top.to_owned()]).unwrap();
-        assert_eq!(found.repositories, [top.join("a/ordinary"), top.join("b/bare.git")]);
-        assert!(found.skipped.is_empty(), "the link leads to what is looked into: {found:?}");
+        let root = directory.path();
+        bare(&root.join("b/bare.git"));
+        bare(&root.join("a/ordinary/.git"));
+        bare(&root.join("a/ordinary/vendored.git"));
+        std::os::unix::fs::symlink(root, root.join("a/loop")).unwrap();
+        let found = search(&[root.to_owned()]).unwrap();
+        assert_eq!(found.repositories, [root.join("a/ordinary"), root.join("b/bare.git")]);
+        assert!(found.skipped.is_empty(), "the symlink points into the search path: {found:?}");
         assert_eq!(
             found.repositories.iter().map(|path| name_of(path)).collect::<Vec<_>>(),
             ["ordinary", "bare"]
         );
-        assert_eq!(name_of(&top.join("a/ordinary/.git")), "ordinary");
+        assert_eq!(name_of(&root.join("a/ordinary/.git")), "ordinary");
     }
 
     #[test]
-    fn a_path_that_is_not_there_is_told_with_the_one_that_was_meant() {
+    fn missing_path_suggests_closest_match() {
         let directory = tempfile::tempdir().unwrap();
         bare(&directory.path().join("alpha.git"));
-        for slip in ["alpha", "alhpa.git"] {
-            let said = below(&[directory.path().join(slip)]).unwrap_err().to_string();
-            assert!(said.ends_with("/alpha.git?"), "{said}");
+        for typo in ["alpha", "alhpa.git"] {
+            let message = search(&[directory.path().join(typo)]).unwrap_err().to_string();
+            assert!(message.ends_with("/alpha.git?"), "{message}");
         }
     }
 
     #[test]
-    fn what_is_not_looked_into_is_told() {
+    fn reports_skipped_paths() {
         let (directory, elsewhere) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-        let top = directory.path();
-        bare(&top.join("here.git"));
+        let root = directory.path();
+        bare(&root.join("here.git"));
         bare(&elsewhere.path().join("there.git"));
-        std::fs::write(top.join("file"), "").unwrap();
-        let deep = top.join("1/2/3/4/5/6/7/8");
+        std::fs::write(root.join("file"), "").unwrap();
+        let deep = root.join("1/2/3/4/5/6/7/8");
         bare(&deep.join("deep.git"));
-        let closed = top.join("closed");
-        std::fs::create_dir(&closed).unwrap();
-        std::fs::set_permissions(&closed, std::fs::Permissions::from_mode(0o000)).unwrap();
-        std::os::unix::fs::symlink(elsewhere.path(), top.join("link")).unwrap();
-        std::os::unix::fs::symlink(top.join("nowhere"), top.join("lost")).unwrap();
-        std::os::unix::fs::symlink(top.join("file"), top.join("to-a-file")).unwrap();
-        let found = below(&[top.to_owned(), top.join("here.git")]).unwrap();
-        assert_eq!(found.repositories, [top.join("here.git")], "each once");
+        let unreadable = root.join("closed");
+        std::fs::create_dir(&unreadable).unwrap();
+        std::fs::set_permissions(&unreadable, std::fs::Permissions::from_mode(0o000)).unwrap();
+        std::os::unix::fs::symlink(elsewhere.path(), root.join("link")).unwrap();
+        std::os::unix::fs::symlink(root.join("nowhere"), root.join("lost")).unwrap();
+        std::os::unix::fs::symlink(root.join("file"), root.join("to-a-file")).unwrap();
+        let found = search(&[root.to_owned(), root.join("here.git")]).unwrap();
+        assert_eq!(found.repositories, [root.join("here.git")], "duplicates are removed");
         let skipped: Vec<_> = found.skipped.into_iter().map(|(path, _)| path).collect();
-        let mut expected = vec![top.join("link"), top.join("lost"), deep];
-        // Root reads it all the same.
-        if std::fs::read_dir(&closed).is_err() {
-            expected.push(closed.clone());
+        let mut expected = vec![root.join("link"), root.join("lost"), deep];
+        // Root can read the directory regardless of its mode.
+        if std::fs::read_dir(&unreadable).is_err() {
+            expected.push(unreadable.clone());
         }
         assert_eq!(skipped, expected);
-        std::fs::set_permissions(&closed, std::fs::Permissions::from_mode(0o755)).unwrap();
-        assert_eq!(below(&[top.join("link")]).unwrap().repositories, [top.join("link/there.git")]);
+        std::fs::set_permissions(&unreadable, std::fs::Permissions::from_mode(0o755)).unwrap();
+        assert_eq!(search(&[root.join("link")]).unwrap().repositories, [root.join("link/there.git")]);
     }
 
     #[test]
-    fn those_that_would_have_one_name_are_told_of_each_other() {
+    fn detects_name_collisions() {
         let named =
             ["a/x.git", "b/x", "c/y", "d/x"].map(|path| (PathBuf::from(path), name_of(Path::new(path))));
-        let pairs: Vec<_> = namesakes(&named).into_iter().collect();
+        let pairs: Vec<_> = name_collisions(&named).into_iter().collect();
         let expected = [("a/x.git", "b/x"), ("b/x", "a/x.git"), ("d/x", "a/x.git")];
-        assert_eq!(pairs, expected.map(|(one, other)| (Path::new(one), Path::new(other))));
+        assert_eq!(pairs, expected.map(|(candidate, other)| (Path::new(candidate), Path::new(other))));
     }
 
     #[test]
-    fn nothing_to_import_is_wrong_usage() {
+    fn fails_if_no_repository_is_found() {
         let directory = tempfile::tempdir().unwrap();
-        assert!(below(&[directory.path().to_owned()]).is_err());
-        assert!(below(&[directory.path().join("missing")]).is_err());
+        assert!(search(&[directory.path().to_owned()]).is_err());
+        assert!(search(&[directory.path().join("missing")]).is_err());
     }
 }

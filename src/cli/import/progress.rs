@@ -1,19 +1,19 @@
-//! How far an import is: a bar on a terminal, plain lines elsewhere; on stderr in both.
+//! Import progress on stderr: a progress bar on a terminal, plain lines otherwise.
 
 use super::super::output::size;
 use indicatif::{ProgressBar, ProgressDrawTarget, ProgressStyle};
 use std::io::IsTerminal as _;
 
-/// Progress of one repository.
+/// Progress display for one repository.
 #[derive(Debug)]
-pub struct Progress {
+pub struct ImportProgress {
     name: String,
     bar: ProgressBar,
     plain: bool,
 }
 
-impl Progress {
-    /// Begins; `total` is an estimate.
+impl ImportProgress {
+    /// Starts the display. `total` is an estimate in bytes.
     #[must_use]
     pub fn new(name: &str, total: i64) -> Self {
         let plain = !std::io::stderr().is_terminal();
@@ -27,20 +27,20 @@ impl Progress {
         }
         bar.set_prefix(name.to_owned());
         if plain {
-            eprintln!("{name}: about {} to be copied", size(total));
+            eprintln!("{name}: about {} to copy", size(total));
         }
         Self { name: name.to_owned(), bar, plain }
     }
 
-    /// So many bytes went out so far.
-    pub fn sent(&self, bytes: u64) {
+    /// Sets the number of bytes sent so far.
+    pub fn set_sent(&self, bytes: u64) {
         if self.bar.length().is_some_and(|length| length < bytes) {
             self.bar.set_length(bytes);
         }
         self.bar.set_position(bytes);
     }
 
-    /// What is being done.
+    /// Sets the current phase.
     pub fn phase(&self, phase: &str) {
         self.bar.set_message(phase.to_owned());
         if self.plain {
@@ -48,18 +48,18 @@ impl Progress {
         }
     }
 
-    /// Something that people should see.
+    /// Prints a warning without disturbing the bar.
     pub fn warn(&self, text: &str) {
         self.bar.suspend(|| eprintln!("{}: {text}", self.name));
     }
 
-    /// Ends.
-    pub fn end(&self) {
+    /// Clears the bar.
+    pub fn finish(&self) {
         self.bar.finish_and_clear();
     }
 }
 
-impl Drop for Progress {
+impl Drop for ImportProgress {
     fn drop(&mut self) {
         self.bar.finish_and_clear();
     }

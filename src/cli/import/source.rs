@@ -1,9 +1,10 @@
-//! The source of an import: a repository of this machine, looked at and read with safe settings, never changed.
+//! Reads the local repository that is being imported, with safe git settings and without modifying
+//! it.
 
-use super::super::failure::{Exit, Failure};
-use crate::agent::content::{self, Foreign};
+use super::super::failure::{Exit, CliError};
+use crate::agent::storage::{self, ExternalRefs};
 use crate::agent::git::{Git, RunningGit};
-use crate::model::checksum::Target;
+use crate::model::checksum::RefTarget;
 use crate::model::fleet::ObjectFormat;
 use crate::model::push::INITIAL_HEAD;
 use anyhow::Context as _;
@@ -13,83 +14,84 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 
-/// Longest wait for what git says at once.
-const SOON: Duration = Duration::from_secs(30);
-/// Longest wait for a list of references, and its most bytes: some millions.
-const LISTED: (Duration, usize) = (Duration::from_mins(5), 512 << 20);
-/// References in the text form, symbolic ones as such.
-const LINES: &str = "--format=%(if)%(symref)%(then)ref:%(symref)%(else)%(objectname)%(end) %(refname)";
+/// Timeout for short git commands.
+const GIT_TIMEOUT: Duration = Duration::from_secs(30);
+/// Timeout and maximum output bytes for listing refs. Allows several million refs.
+const REF_LISTING_LIMITS: (Duration, usize) = (Duration::from_mins(5), 512 << 20);
+/// `for-each-ref` format for the text form of refs. Preserves symbolic refs.
+const REF_FORMAT: &str = "--format=%(if)%(symref)%(then)ref:%(symref)%(else)%(objectname)%(end) %(refname)";
 
-/// Runs git for sources, with an empty directory for hooks.
+/// Runs git on source repositories, with an empty hooks directory.
 #[derive(Debug)]
-pub struct Runner {
+pub struct SourceGit {
     git: Git,
     _empty: tempfile::TempDir,
 }
 
-impl Runner {
-    /// Finds git.
+impl SourceGit {
+    /// Locates git.
     ///
     /// # Errors
-    /// When there is none, or an old one.
+    /// Fails if git is missing or too old.
     pub fn new() -> anyhow::Result<Self> {
-        let empty = tempfile::tempdir().context("making an empty directory for git")?;
+        let empty = tempfile::tempdir().context("creating an empty hooks directory for git")?;
         Ok(Self { git: Git::find(empty.path())?, _empty: empty })
     }
 }
 
-/// HEAD and all references of a source, read at one moment.
+/// A snapshot of a source's HEAD and refs.
 #[derive(Debug, Clone)]
-pub struct Content {
-    /// The hash objects are named by.
+pub struct RefSnapshot {
+    /// Object hash algorithm.
     pub format: ObjectFormat,
-    /// What HEAD points at.
-    pub head: Target,
-    /// HEAD and references in the text form of [`wire`](crate::model::wire).
+    /// Target of HEAD.
+    pub head: RefTarget,
+    /// HEAD and refs in the text form of [`wire`](crate::model::wire).
     pub text: Vec<u8>,
-    /// The objects that they name, each once.
+    /// Distinct object IDs that the refs point to.
     pub tips: Vec<String>,
 }
 
-impl Content {
-    /// That of a repository that nobody pushed to.
+impl RefSnapshot {
+    /// Returns the snapshot of an empty repository.
     #[must_use]
     pub fn empty(format: ObjectFormat) -> Self {
         Self {
             format,
-            head: Target::Symbolic(INITIAL_HEAD.to_owned()),
+            head: RefTarget::Symbolic(INITIAL_HEAD.to_owned()),
             text: format!("HEAD ref:{INITIAL_HEAD}\n").into_bytes(),
             tips: Vec::new(),
         }
     }
 }
 
-/// A repository that may be imported.
+/// A local repository that can be imported.
 #[derive(Debug)]
-pub struct Source {
+pub struct ImportSource {
     git: Git,
     directory: PathBuf,
     format: ObjectFormat,
-    /// Whether its references are in tables, which git alone reads.
-    tables: bool,
+    /// Whether refs are stored in reftable format, which only git can read.
+    uses_reftable: bool,
     bytes: i64,
 }
 
-impl Source {
-    /// Looks at a repository.
+impl ImportSource {
+    /// Opens and validates a repository.
     ///
     /// # Errors
-    /// With a sentence, when it is shallow, partial, a linked worktree, of a storage that git does not know, or none.
-    pub async fn open(runner: &Runner, path: &Path) -> anyhow::Result<Self> {
+    /// Fails if it is shallow, partial, a linked worktree, in a format that git does not support,
+    /// or not a repository.
+    pub async fn open(runner: &SourceGit, path: &Path) -> anyhow::Result<Self> {
         let directory = git_directory(path)?;
-        whole(&directory)?;
+        check_full_history(&directory)?;
         let format = object_format(&runner.git, &directory).await?;
         let bytes = tree_size(&directory.join("objects"), 4);
-        let tables = directory.join("reftable").exists();
-        Ok(Self { git: runner.git.clone(), directory, format, tables, bytes })
+        let uses_reftable = directory.join("reftable").exists();
+        Ok(Self { git: runner.git.clone(), directory, format, uses_reftable, bytes })
     }
 
-    /// Bytes of its objects on disk: about what a copy takes.
+    /// Size of the objects on disk in bytes, which approximates the size of a replica.
     #[must_use]
     pub const fn bytes(&self) -> i64 {
         self.bytes
@@ -118,50 +120,51 @@ impl Source {
         let arguments = search.split(' ').map(OsString::from).collect();
         let never = CancellationToken::new();
         let output =
-            self.git.command(Some(&self.directory), arguments).run(b"", 1 << 10, SOON, &never).await.ok()?;
+            self.git.command(Some(&self.directory), arguments).run(b"", 1 << 10, GIT_TIMEOUT, &never).await.ok()?;
         (output.code == Some(0)).then_some(!output.stdout.is_empty())
     }
 
-    /// Reads HEAD and all references.
+    /// Reads HEAD and all refs.
     ///
     /// # Errors
-    /// When one of them is broken.
-    pub async fn content(&self) -> anyhow::Result<Content> {
+    /// Fails if a ref is corrupt.
+    pub async fn content(&self) -> anyhow::Result<RefSnapshot> {
         let (directory, format) = (self.directory.clone(), self.format);
-        let read = if self.tables {
-            content::listed(&self.listed().await?, format)
+        let read = if self.uses_reftable {
+            storage::parse_external_refs(&self.list_refs().await?, format)
         } else {
-            let read = tokio::task::spawn_blocking(move || content::foreign(&directory, format)).await?;
-            read.map_err(|refusal| refusal.message)
+            let read = tokio::task::spawn_blocking(move || storage::read_external_refs(&directory, format)).await?;
+            read.map_err(|rpc_error| rpc_error.message)
         };
-        let Foreign { head, text, tips } = read.map_err(|why| refused(format!("it is broken: {why}")))?;
-        Ok(Content { format: self.format, head, text, tips })
+        let ExternalRefs { head, text, tips } = read.map_err(|reason| source_error(format!("the repository is corrupt: {reason}")))?;
+        Ok(RefSnapshot { format: self.format, head, text, tips })
     }
 
-    /// HEAD and all references as git lists them, which leaves out symbolic ones that lead to nothing.
-    async fn listed(&self) -> anyhow::Result<Vec<u8>> {
-        let head = match self.said(&["symbolic-ref", "-q", "HEAD"]).await? {
+    /// Lists HEAD and all refs with git, which omits dangling symbolic refs.
+    async fn list_refs(&self) -> anyhow::Result<Vec<u8>> {
+        let head = match self.git_stdout(&["symbolic-ref", "-q", "HEAD"]).await? {
             Some(branch) => [b"ref:", branch.trim_ascii()].concat(),
-            None => self.said(&["rev-parse", "--verify", "HEAD"]).await?.unwrap_or_default(),
+            None => self.git_stdout(&["rev-parse", "--verify", "HEAD"]).await?.unwrap_or_default(),
         };
-        let all = self.said(&["for-each-ref", LINES]).await?;
-        let all = all.ok_or_else(|| refused("it is broken: git does not list its references"))?;
+        let all = self.git_stdout(&["for-each-ref", REF_FORMAT]).await?;
+        let all = all.ok_or_else(|| source_error("the repository is corrupt: git cannot list its refs"))?;
         Ok([b"HEAD ", head.trim_ascii(), b"\n", &all].concat())
     }
 
-    /// What git says; none: it fails.
-    async fn said(&self, words: &[&str]) -> anyhow::Result<Option<Vec<u8>>> {
-        let (never, (within, most)) = (CancellationToken::new(), LISTED);
-        let arguments = words.iter().map(OsString::from).collect();
-        let answer =
-            self.git.command(Some(&self.directory), arguments).run(b"", most, within, &never).await?;
-        Ok((answer.code == Some(0)).then_some(answer.stdout))
+    /// Runs git and returns its stdout, or `None` if git fails.
+    async fn git_stdout(&self, git_args: &[&str]) -> anyhow::Result<Option<Vec<u8>>> {
+        let (never, (timeout, max_bytes)) = (CancellationToken::new(), REF_LISTING_LIMITS);
+        let arguments = git_args.iter().map(OsString::from).collect();
+        let output =
+            self.git.command(Some(&self.directory), arguments).run(b"", max_bytes, timeout, &never).await?;
+        Ok((output.code == Some(0)).then_some(output.stdout))
     }
 
-    /// Starts to pack everything that these objects lead to. Git refuses where an object is missing.
+    /// Starts `git pack-objects` for everything reachable from the tips written to its stdin. Git
+    /// fails if an object is missing.
     ///
     /// # Errors
-    /// When git cannot be started.
+    /// Fails if git cannot be started.
     pub fn pack(&self) -> anyhow::Result<RunningGit> {
         let arguments = ["pack-objects", "--revs", "--stdout", "--quiet", "--delta-base-offset"];
         let arguments = arguments.map(OsString::from).to_vec();
@@ -169,48 +172,48 @@ impl Source {
     }
 }
 
-fn refused(why: impl Into<String>) -> Failure {
-    Failure::new(Exit::Failed, why)
+fn source_error(reason: impl Into<String>) -> CliError {
+    CliError::new(Exit::Failed, reason)
 }
 
-/// Git's own directory of a repository.
+/// Resolves a repository's Git directory.
 fn git_directory(path: &Path) -> anyhow::Result<PathBuf> {
-    let inner = path.join(".git");
-    let directory = if inner.is_dir() {
-        inner
-    } else if inner.is_file() {
-        let text = fs::read_to_string(&inner).with_context(|| format!("reading {}", inner.display()))?;
+    let dot_git = path.join(".git");
+    let directory = if dot_git.is_dir() {
+        dot_git
+    } else if dot_git.is_file() {
+        let text = fs::read_to_string(&dot_git).with_context(|| format!("reading {}", dot_git.display()))?;
         let target = text
             .trim()
             .strip_prefix("gitdir: ")
-            .ok_or_else(|| refused("its .git file names no directory"))?;
+            .ok_or_else(|| source_error("the .git file does not point to a directory"))?;
         path.join(target)
     } else {
         path.to_owned()
     };
     if directory.join("commondir").exists() {
-        return Err(refused("it is a linked worktree: import the repository that it belongs to").into());
+        return Err(source_error("this is a linked worktree; import its main repository").into());
     }
     if !super::find::is_git_directory(&directory) {
-        return Err(refused("it is not a repository").into());
+        return Err(source_error("not a Git repository").into());
     }
-    fs::canonicalize(&directory).with_context(|| format!("looking at {}", directory.display()))
+    fs::canonicalize(&directory).with_context(|| format!("resolving {}", directory.display()))
 }
 
-/// Refuses what has not all of its history here.
-fn whole(directory: &Path) -> Result<(), Failure> {
+/// Rejects shallow and partial clones.
+fn check_full_history(directory: &Path) -> Result<(), CliError> {
     if fs::metadata(directory.join("shallow")).is_ok_and(|file| file.len() > 0) {
-        return Err(refused("it is shallow: its history is not all here; `git fetch --unshallow` brings it"));
+        return Err(source_error("the repository is shallow; run `git fetch --unshallow` to fetch its full history"));
     }
     let packs = fs::read_dir(directory.join("objects/pack"));
     let promised = packs.is_ok_and(|mut entries| {
         entries.any(|entry| {
-            entry.is_ok_and(|entry| entry.path().extension().is_some_and(|end| end == "promisor"))
+            entry.is_ok_and(|entry| entry.path().extension().is_some_and(|extension| extension == "promisor"))
         })
     });
     let config = fs::read_to_string(directory.join("config")).unwrap_or_default().to_lowercase();
     if promised || config.contains("partialclone") || config.contains("promisor") {
-        return Err(refused("it is a partial clone: some of its objects are promised and not here"));
+        return Err(source_error("the repository is a partial clone and lacks some objects"));
     }
     Ok(())
 }
@@ -218,24 +221,25 @@ fn whole(directory: &Path) -> Result<(), Failure> {
 async fn object_format(git: &Git, directory: &Path) -> anyhow::Result<ObjectFormat> {
     let arguments = ["rev-parse", "--show-object-format"].map(OsString::from).to_vec();
     let never = CancellationToken::new();
-    let answer = git.command(Some(directory), arguments).run(b"", 1 << 10, SOON, &never).await?;
-    let word = String::from_utf8_lossy(&answer.stdout).trim().to_owned();
-    if answer.code != Some(0) {
+    let output = git.command(Some(directory), arguments).run(b"", 1 << 10, GIT_TIMEOUT, &never).await?;
+    let format_name = String::from_utf8_lossy(&output.stdout).trim().to_owned();
+    if output.code != Some(0) {
         return Err(
-            refused(format!("git does not take it for a repository: {}", answer.stderr.trim())).into()
+            source_error(format!("git does not recognize the repository: {}", output.stderr.trim())).into()
         );
     }
-    word.parse().map_err(|_| refused(format!("its object format {word:?} is not known")).into())
+    format_name.parse().map_err(|_| source_error(format!("unknown object format {format_name:?}")).into())
 }
 
-/// Bytes of all files of a directory to a depth; what cannot be read counts nothing, it is an estimate.
-fn tree_size(directory: &Path, deeper: usize) -> i64 {
+/// Estimates the size of a directory in bytes, to a limited depth. Unreadable entries count as
+/// zero.
+fn tree_size(directory: &Path, depth_left: usize) -> i64 {
     let Ok(entries) = fs::read_dir(directory) else { return 0 };
     let mut bytes = 0_i64;
     for entry in entries.filter_map(Result::ok) {
         let Ok(data) = entry.metadata() else { continue };
-        bytes += if data.is_dir() && deeper > 0 {
-            tree_size(&entry.path(), deeper - 1)
+        bytes += if data.is_dir() && depth_left > 0 {
+            tree_size(&entry.path(), depth_left - 1)
         } else {
             i64::try_from(data.len()).unwrap_or_default()
         };

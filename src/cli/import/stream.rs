@@ -1,10 +1,10 @@
-//! One pack, read once, to several agents at the same time, with bounded memory.
+//! Streams one pack to several agents concurrently, reading it once and with bounded memory.
 
-use super::progress::Progress;
-use super::source::{Content, Source};
+use super::progress::ImportProgress;
+use super::source::{RefSnapshot, ImportSource};
 use crate::fleet::{CallError, Importer};
-use crate::http::shapes::{ImportCopy, ImportPlan};
-use crate::model::wire::RefusalCode;
+use crate::http::types::{ImportTarget, ImportPlan};
+use crate::model::wire::RpcErrorCode;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::StreamExt as _;
@@ -16,148 +16,148 @@ use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
 /// Bytes read from git at a time.
-const PIECE: usize = 64 * 1024;
+const CHUNK_SIZE: usize = 64 * 1024;
 
-/// Pieces that wait for one agent: 4 MiB.
-const WAITING: usize = 64;
+/// Chunks buffered per agent (4 MiB).
+const BUFFERED_CHUNKS: usize = 64;
 
-/// How long an agent may take nothing before it is dropped: longer than a sync of a busy disk.
-const STALL: Duration = Duration::from_mins(1);
+/// How long an agent may accept no data before it is dropped. Longer than an fsync on a busy disk.
+const STALL_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// How long an agent may be silent after the last byte: it indexes what came.
-const QUIET: Duration = Duration::from_hours(1);
+/// How long an agent may take to index the pack after the last byte.
+const INDEX_TIMEOUT: Duration = Duration::from_hours(1);
 
-/// How long git may take to end after its last byte.
-const GIT_ENDS: Duration = Duration::from_mins(1);
+/// How long git may take to exit after its last byte.
+const GIT_EXIT_TIMEOUT: Duration = Duration::from_mins(1);
 
-/// The source cannot be read to its end: no second try will help.
+/// The source cannot be read completely, so a retry will not help.
 #[derive(Debug, thiserror::Error)]
-#[error("it is broken: git cannot read all of it: {0}")]
-pub struct Broken(String);
+#[error("the repository is corrupt: git cannot read all objects: {0}")]
+pub struct CorruptSourceError(String);
 
-type Piece = Result<Bytes, std::io::Error>;
+type Chunk = Result<Bytes, std::io::Error>;
 
-/// Streams everything to all agents of the plan and returns those that took it.
+/// Streams the pack to all planned agents and returns those that accepted it.
 ///
 /// # Errors
-/// When git cannot read the source, or fewer than a quorum took it.
+/// Fails if git cannot read the source or fewer than a quorum accept the pack.
 pub async fn to_all<'a>(
-    source: &Source,
-    content: &Content,
+    source: &ImportSource,
+    content: &RefSnapshot,
     plan: &'a ImportPlan,
     importer: &Importer,
-    progress: &Progress,
-) -> anyhow::Result<Vec<&'a ImportCopy>> {
+    progress: &ImportProgress,
+) -> anyhow::Result<Vec<&'a ImportTarget>> {
     if content.tips.is_empty() {
-        return Ok(plan.copies.iter().collect());
+        return Ok(plan.replicas.iter().collect());
     }
     progress.phase("copying");
     let mut senders = Vec::new();
     let mut calls = Vec::new();
-    for copy in &plan.copies {
-        let (sender, receiver) = mpsc::channel::<Piece>(WAITING);
-        senders.push((copy.to.name.as_str(), Some(sender)));
-        let call = |pieces| {
-            let body = reqwest::Body::wrap_stream(pieces);
-            importer.pack(&copy.to, &copy.grant, plan.id, content.format, body, QUIET)
+    for replica in &plan.replicas {
+        let (sender, receiver) = mpsc::channel::<Chunk>(BUFFERED_CHUNKS);
+        senders.push((replica.to.name.as_str(), Some(sender)));
+        let call = |chunks| {
+            let body = reqwest::Body::wrap_stream(chunks);
+            importer.pack(&replica.to, &replica.grant, plan.id, content.format, body, INDEX_TIMEOUT)
         };
-        calls.push(once_there(receiver, call));
+        calls.push(call_after_first_chunk(receiver, call));
     }
     let fed = feed(source, content, &mut senders, progress);
-    // The senders are dropped by the feeder when it ends: the calls end after it.
-    let (fed, answers) = tokio::join!(fed, join_all(calls));
+    // The feeder drops the senders when it finishes, which lets the uploads complete.
+    let (fed, responses) = tokio::join!(fed, join_all(calls));
     fed?;
-    let mut took = Vec::new();
+    let mut accepted = Vec::new();
     let mut failed = Vec::new();
-    for (copy, answer) in plan.copies.iter().zip(answers) {
-        match answer {
-            Ok(_) => took.push(copy),
-            // Published by an earlier run: the finish compares it.
-            Err(CallError::Refused(refusal)) if refusal.code == RefusalCode::Exists => took.push(copy),
+    for (replica, response) in plan.replicas.iter().zip(responses) {
+        match response {
+            Ok(_) => accepted.push(replica),
+            // An earlier run published this replica. The finish step compares its content.
+            Err(CallError::Rejected(rpc_error)) if rpc_error.code == RpcErrorCode::Exists => accepted.push(replica),
             Err(error) => {
-                progress.warn(&format!("{}: {error}", copy.to.name));
-                failed.push((copy.to.name.as_str(), error));
+                progress.warn(&format!("{}: {error}", replica.to.name));
+                failed.push((replica.to.name.as_str(), error));
             }
         }
     }
-    if u32::try_from(took.len()).unwrap_or(u32::MAX) < plan.quorum {
-        return Err(super::few::TooFew::new(took.len(), plan, &failed).into());
+    if u32::try_from(accepted.len()).unwrap_or(u32::MAX) < plan.quorum {
+        return Err(super::shortfall::ImportQuorumError::new(accepted.len(), plan, &failed).into());
     }
-    Ok(took)
+    Ok(accepted)
 }
 
-/// Streams HEAD and references, and a pack of everything that they lead to, as one body.
+/// Streams HEAD, the refs and a pack of all reachable objects as one request body.
 ///
 /// # Errors
-/// When git cannot read the source; as the call.
+/// Fails if git cannot read the source or `call` fails.
 pub async fn to_one<T, F: Future<Output = anyhow::Result<T>>>(
-    source: &Source,
-    content: &Content,
-    progress: &Progress,
+    source: &ImportSource,
+    content: &RefSnapshot,
+    progress: &ImportProgress,
     call: impl FnOnce(Body) -> F,
 ) -> anyhow::Result<T> {
     progress.phase("copying");
-    let list = futures::stream::iter([Piece::Ok(Bytes::from(content.text.clone()))]);
+    let list = futures::stream::iter([Chunk::Ok(Bytes::from(content.text.clone()))]);
     if content.tips.is_empty() {
         return call(Body::from_stream(list)).await;
     }
-    let (sender, receiver) = mpsc::channel::<Piece>(WAITING);
+    let (sender, receiver) = mpsc::channel::<Chunk>(BUFFERED_CHUNKS);
     let mut senders = [("the controller", Some(sender))];
     let fed = feed(source, content, &mut senders, progress);
-    let called = once_there(receiver, |pieces| call(Body::from_stream(list.chain(pieces))));
+    let called = call_after_first_chunk(receiver, |chunks| call(Body::from_stream(list.chain(chunks))));
     match tokio::join!(fed, called) {
         (Err(broken), _) => Err(broken),
-        (Ok(()), answer) => answer,
+        (Ok(()), response) => response,
     }
 }
 
-/// Makes a call once its body begins: git may count for minutes before its first byte, and an agent takes a client
-/// that is silent for so long to be gone.
-async fn once_there<F: Future>(
-    mut receiver: mpsc::Receiver<Piece>,
-    call: impl FnOnce(BoxStream<'static, Piece>) -> F,
+/// Delays a request until its first chunk is available. Git can count objects for minutes, and an
+/// agent would disconnect a client that is idle for that long.
+async fn call_after_first_chunk<F: Future>(
+    mut receiver: mpsc::Receiver<Chunk>,
+    call: impl FnOnce(BoxStream<'static, Chunk>) -> F,
 ) -> F::Output {
     let first = futures::stream::iter(receiver.recv().await);
-    call(first.chain(pieces(receiver)).boxed()).await
+    call(first.chain(chunks(receiver)).boxed()).await
 }
 
-fn pieces(receiver: mpsc::Receiver<Piece>) -> impl futures::Stream<Item = Piece> + Send {
+fn chunks(receiver: mpsc::Receiver<Chunk>) -> impl futures::Stream<Item = Chunk> + Send {
     futures::stream::unfold(receiver, |mut receiver| async move {
-        receiver.recv().await.map(|piece| (piece, receiver))
+        receiver.recv().await.map(|chunk| (chunk, receiver))
     })
 }
 
-type Senders<'a> = [(&'a str, Option<mpsc::Sender<Piece>>)];
+type Senders<'a> = [(&'a str, Option<mpsc::Sender<Chunk>>)];
 
 async fn feed(
-    source: &Source,
-    content: &Content,
+    source: &ImportSource,
+    content: &RefSnapshot,
     senders: &mut Senders<'_>,
-    progress: &Progress,
+    progress: &ImportProgress,
 ) -> anyhow::Result<()> {
     let outcome = pump(source, content, senders, progress).await;
     for (_, sender) in senders.iter_mut() {
         if let (Some(sender), Err(error)) = (sender.take(), &outcome) {
-            // A broken stream, not an ended one: the agent throws away what came.
+            // Fail the stream instead of ending it, so that the agent discards the partial pack.
             let broken = std::io::Error::other(error.to_string());
-            let _ = tokio::time::timeout(STALL, sender.send(Err(broken))).await;
+            let _ = tokio::time::timeout(STALL_TIMEOUT, sender.send(Err(broken))).await;
         }
     }
     outcome
 }
 
 async fn pump(
-    source: &Source,
-    content: &Content,
+    source: &ImportSource,
+    content: &RefSnapshot,
     senders: &mut Senders<'_>,
-    progress: &Progress,
+    progress: &ImportProgress,
 ) -> anyhow::Result<()> {
     let mut git = source.pack()?;
     let (stdin, stdout) = (git.stdin.take(), git.stdout.take());
     let tips = async {
         let Some(mut stdin) = stdin else { return };
         for tip in &content.tips {
-            // Git that ends early says why by its exit.
+            // If git exits early, its exit status reports the cause.
             if stdin.write_all(tip.as_bytes()).await.is_err() || stdin.write_all(b"\n").await.is_err() {
                 return;
             }
@@ -168,48 +168,48 @@ async fn pump(
         let Some(mut stdout) = stdout else { return anyhow::Ok(true) };
         let mut sent = 0_u64;
         loop {
-            let mut piece = vec![0; PIECE];
-            let count = stdout.read(&mut piece).await?;
+            let mut chunk = vec![0; CHUNK_SIZE];
+            let count = stdout.read(&mut chunk).await?;
             if count == 0 {
                 return Ok(true);
             }
-            piece.truncate(count);
-            if !offer(&Bytes::from(piece), senders, progress).await {
-                // Not an error of the source: the answers of the agents say what is wrong, if anything is.
+            chunk.truncate(count);
+            if !broadcast(&Bytes::from(chunk), senders, progress).await {
+                // This is not a source error. The agents' responses report any failure.
                 return Ok(false);
             }
             sent += count as u64;
-            progress.sent(sent);
+            progress.set_sent(sent);
         }
     };
-    // Tips go in while the pack comes out, and no longer than it does.
+    // Write the tips while reading the pack, and stop when the pack ends.
     let mut copying = std::pin::pin!(copying);
-    let whole = tokio::select! {
+    let is_complete = tokio::select! {
         biased;
-        ended = &mut copying => ended?,
+        result = &mut copying => result?,
         () = tips => copying.await?,
     };
-    if !whole {
+    if !is_complete {
         return Ok(());
     }
-    let ended = git.finish(GIT_ENDS, &CancellationToken::new()).await?;
-    if ended.code == Some(0) {
+    let result = git.finish(GIT_EXIT_TIMEOUT, &CancellationToken::new()).await?;
+    if result.code == Some(0) {
         return Ok(());
     }
-    let words = ended.stderr.trim().replace('\n', "; ");
-    Err(Broken(words).into())
+    let stderr = result.stderr.trim().replace('\n', "; ");
+    Err(CorruptSourceError(stderr).into())
 }
 
-/// Gives one piece to every agent that still takes pieces; whether any is left.
-async fn offer(piece: &Bytes, senders: &mut Senders<'_>, progress: &Progress) -> bool {
+/// Sends a chunk to every remaining agent. Returns whether any agent remains.
+async fn broadcast(chunk: &Bytes, senders: &mut Senders<'_>, progress: &ImportProgress) -> bool {
     let sends = senders.iter_mut().map(|(name, slot)| async move {
         let Some(sender) = slot else { return };
-        match tokio::time::timeout(STALL, sender.send(Ok(piece.clone()))).await {
+        match tokio::time::timeout(STALL_TIMEOUT, sender.send(Ok(chunk.clone()))).await {
             Ok(Ok(())) => {}
-            // Its call has ended, with an answer of its own.
+            // The request has already finished and has its own result.
             Ok(Err(_)) => *slot = None,
             Err(_) => {
-                progress.warn(&format!("{name} takes nothing and is dropped"));
+                progress.warn(&format!("{name} stalled and was dropped from the import"));
                 let _ = sender.try_send(Err(std::io::Error::other("stalled")));
                 *slot = None;
             }
@@ -225,18 +225,18 @@ mod tests {
     use std::sync::atomic::{AtomicBool, Ordering};
 
     #[tokio::test]
-    async fn nobody_is_called_before_git_has_begun_and_nothing_is_lost_by_that() {
+    async fn request_starts_at_first_chunk_and_loses_no_data() {
         let (sender, receiver) = mpsc::channel(4);
         let called = AtomicBool::new(false);
-        let call = once_there(receiver, async |pieces: BoxStream<'static, Piece>| {
+        let call = call_after_first_chunk(receiver, async |chunks: BoxStream<'static, Chunk>| {
             called.store(true, Ordering::Relaxed);
-            pieces.map(|piece| piece.unwrap().to_vec()).concat().await
+            chunks.map(|chunk| chunk.unwrap().to_vec()).concat().await
         });
         let feed = async {
             tokio::task::yield_now().await;
             assert!(!called.load(Ordering::Relaxed), "there is nothing to send yet");
-            for piece in ["PACK", " and", " more"] {
-                sender.send(Ok(Bytes::from(piece))).await.unwrap();
+            for chunk in ["PACK", " and", " more"] {
+                sender.send(Ok(Bytes::from(chunk))).await.unwrap();
             }
             drop(sender);
         };

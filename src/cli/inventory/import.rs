@@ -1,45 +1,45 @@
-//! `trued inventory import`: the database's rows anew, from disks alone.
+//! `trued inventory import`: rebuilds database rows from the replicas on disk.
 
-use super::decide::{Decision, decide};
-use super::walk::{self, Disk, Place};
-use super::{Asked, Room};
-use crate::cli::args::Global;
-use crate::cli::failure::{Exit, Failure};
-use crate::cli::{enrolment, output};
-use crate::database::audit::{self, Change as Audited};
-use crate::database::fleet::Fleet;
-use crate::database::rebuild::{self, Restored};
-use crate::database::{fileservers, fleet, parts, repositories};
-use crate::model::grant::{End, Part, Role};
+use super::reconcile::{RestoreDecision, decide};
+use super::walk::{self, DiskCursor, ScanTarget};
+use super::{InventoryArgs, InventoryContext};
+use crate::cli::args::GlobalArgs;
+use crate::cli::failure::{Exit, CliError};
+use crate::cli::{credentials, output};
+use crate::database::audit::{self, AuditEvent as Audited};
+use crate::database::fleet::FleetIdentity;
+use crate::database::rebuild::{self, RestoredRepository};
+use crate::database::{fileservers, fleet, components, repositories};
+use crate::model::grant::{Endpoint, Component, Role};
 use crate::model::id::RepositoryId;
 use serde::Serialize;
 use std::path::Path;
 
-/// Repositories in one transaction.
-const TOGETHER: usize = 200;
-/// Conflicts that are listed.
-const LISTED: usize = 10_000;
+/// Repositories per transaction.
+const BATCH_SIZE: usize = 200;
+/// Maximum number of conflicts in the report.
+const MAX_LISTED_CONFLICTS: usize = 10_000;
 
-/// What was made, or would be.
+/// The rows that were created, or would be in a dry run.
 #[derive(Debug, Default, Serialize)]
-struct Report {
-    /// Whether nothing was written.
+struct InventoryImportReport {
+    /// Whether this was a dry run.
     dry_run: bool,
-    /// Fileservers that were asked.
+    /// Fileservers that were scanned.
     fileservers: Vec<String>,
-    /// Repositories made.
+    /// Number of repositories created.
     repositories: u64,
-    /// Copies made.
-    copies: u64,
-    /// Of those, in sync.
+    /// Number of replicas created.
+    replicas: u64,
+    /// Number of created replicas that are in sync.
     in_sync: u64,
-    /// Repositories that the database knows already.
+    /// Number of repositories that were already in the database.
     known: u64,
-    /// The highest number of a repository on any disk.
+    /// Highest repository ID on any disk.
     highest: i64,
-    /// What does not fit together.
+    /// Inconsistencies that were found.
     conflicts: Vec<Conflict>,
-    /// Whether there were more than are listed.
+    /// Whether the list of conflicts was truncated.
     more_conflicts: bool,
 }
 
@@ -47,189 +47,191 @@ struct Report {
 struct Conflict {
     repository: i64,
     name: String,
-    what: String,
+    message: String,
 }
 
 pub(super) async fn run(
-    global: &Global,
-    asked: &Asked,
+    global: &GlobalArgs,
+    args: &InventoryArgs,
     key_from: Option<&Path>,
     dry_run: bool,
 ) -> anyhow::Result<Exit> {
-    let room = Room::open(global, asked, true).await?;
-    same_fleet(&room, key_from).await?;
-    let places = places(&room, &asked.fileservers).await?;
-    let mut report = Report {
+    let context = InventoryContext::open(global, args, true).await?;
+    ensure_same_fleet(&context, key_from).await?;
+    let resolve_targets = resolve_targets(&context, &args.fileservers).await?;
+    let mut report = InventoryImportReport {
         dry_run,
-        fileservers: places.iter().map(|place| place.end.name.clone()).collect(),
-        ..Report::default()
+        fileservers: resolve_targets.iter().map(|target| target.endpoint.name.clone()).collect(),
+        ..InventoryImportReport::default()
     };
-    let mut disks: Vec<Disk> = places.into_iter().map(Disk::new).collect();
+    let mut disks: Vec<DiskCursor> = resolve_targets.into_iter().map(DiskCursor::new).collect();
     let mut batch = Vec::new();
-    while let Some(copies) = walk::next(&room.agents, &mut disks).await? {
-        let Some(id) = copies.first().map(|(_, _, held)| held.repository) else { break };
-        batch.push((id, decide(id, &copies)));
-        if batch.len() == TOGETHER {
-            write(&room, std::mem::take(&mut batch), &mut report).await?;
+    while let Some(replicas) = walk::next(&context.agents, &mut disks).await? {
+        let Some(id) = replicas.first().map(|(_, _, on_disk)| on_disk.repository) else { break };
+        batch.push((id, decide(id, &replicas)));
+        if batch.len() == BATCH_SIZE {
+            write_batch(&context, std::mem::take(&mut batch), &mut report).await?;
         }
     }
-    write(&room, batch, &mut report).await?;
+    write_batch(&context, batch, &mut report).await?;
     let highest = disks.iter().map(|disk| disk.highest).max().unwrap_or(RepositoryId(0));
     report.highest = highest.0;
     if !dry_run {
-        rebuild::never_again(&room.db, highest).await?;
-        let detail = serde_json::json!({ "repositories": report.repositories, "copies": report.copies });
-        let what = Audited { who: "local", what: "inventory.import", subject: "fleet", reason: None, detail };
-        audit::append(&room.db, &what).await?;
+        rebuild::reserve_ids_through(&context.db, highest).await?;
+        let detail = serde_json::json!({ "repositories": report.repositories, "copies": report.replicas });
+        let audit_entry = Audited { actor: "local", action: "inventory.import", subject: "fleet", reason: None, detail };
+        audit::append(&context.db, &audit_entry).await?;
     }
-    output::answer(global.output, &report, || text(&report))?;
-    room.db.close().await;
+    output::print_value(global.output, &report, || render(&report))?;
+    context.db.close().await;
     Ok(Exit::Done)
 }
 
-/// Sees to it that the database is of the controller's fleet; an empty one becomes so.
-async fn same_fleet(room: &Room, key_from: Option<&Path>) -> anyhow::Result<()> {
-    let ours = &room.controller;
+/// Checks that the database belongs to the controller's fleet, and initializes an empty database
+/// for that fleet.
+async fn ensure_same_fleet(context: &InventoryContext, key_from: Option<&Path>) -> anyhow::Result<()> {
+    let credentials = &context.controller;
     let key = match key_from {
-        Some(path) => enrolment::read(path, Role::Agent)?.checksum_key,
-        None => ours.checksum_key.clone(),
+        Some(path) => credentials::read(path, Role::Agent)?.checksum_key,
+        None => credentials.checksum_key.clone(),
     };
-    let found = match (fleet::find(&room.db).await?, key) {
+    let found = match (fleet::find(&context.db).await?, key) {
         (Some(found), _) => found,
         (None, Some(checksum_key)) => {
-            fleet::ensure(&room.db, &Fleet { fleet_id: ours.fleet.clone(), checksum_key }).await?
+            fleet::ensure(&context.db, &FleetIdentity { fleet_id: credentials.fleet.clone(), checksum_key }).await?
         }
         (None, None) => {
-            return Err(Failure::usage(
-                "the database is empty, and nobody has said the fleet's checksum key",
+            return Err(CliError::usage(
+                "the database is empty and the fleet's checksum key is unknown",
             )
-            .hint("name an agent's enrolment file with --key-from")
+            .hint("pass an agent's credentials file with --key-from")
             .into());
         }
     };
-    if found.fleet_id != ours.fleet {
-        return Err(Failure::new(
+    if found.fleet_id != credentials.fleet {
+        return Err(CliError::new(
             Exit::Unsafe,
-            format!("the database is of fleet {}, the controller of fleet {}", found.fleet_id, ours.fleet),
+            format!("the database belongs to fleet {}, but the controller to fleet {}", found.fleet_id, credentials.fleet),
         )
         .hint("import into an empty database")
         .into());
     }
-    Ok(parts::add(&room.db, &ours.part).await?)
+    Ok(components::add(&context.db, &credentials.component).await?)
 }
 
-/// The fileservers that are asked; those that the database does not know are made, with the parts that their agents
-/// believe.
-async fn places(room: &Room, named: &[String]) -> anyhow::Result<Vec<Place>> {
-    let mut chosen = Vec::new();
-    for one in named {
-        let Some((name, place)) = one.split_once('=') else {
-            chosen.push(one.clone());
+/// Resolves the fileservers to scan. Registers unknown ones, along with the components that their
+/// agents trust.
+async fn resolve_targets(context: &InventoryContext, named: &[String]) -> anyhow::Result<Vec<ScanTarget>> {
+    let mut selected = Vec::new();
+    for entry in named {
+        let Some((name, target)) = entry.split_once('=') else {
+            selected.push(entry.clone());
             continue;
         };
-        let Some((rack, url)) = place.split_once('@') else {
-            return Err(Failure::usage(format!("{one:?} is not NAME=RACK@URL")).into());
+        let Some((rack, url)) = target.split_once('@') else {
+            return Err(CliError::usage(format!("{entry:?} is not in the form NAME=RACK@URL")).into());
         };
-        let end = End { name: name.to_owned(), url: url.to_owned() };
-        let believed = room.agents.parts(&end).await;
-        let believed = believed.map_err(|error| Failure::new(Exit::Unreachable, error.to_string()))?;
-        let agent = believed.parts.iter().find(|part| part.role == Role::Agent && part.name == name);
+        let endpoint = Endpoint { name: name.to_owned(), url: url.to_owned() };
+        let trusted = context.agents.components(&endpoint).await;
+        let trusted = trusted.map_err(|error| CliError::new(Exit::Unreachable, error.to_string()))?;
+        let agent = trusted.components.iter().find(|component| component.role == Role::Agent && component.name == name);
         let agent = agent
-            .ok_or_else(|| Failure::usage(format!("the agent at {url} knows of no fileserver {name}")))?;
-        let id = fileservers::add(&room.db, name, rack, url, agent).await?;
-        // Its disk is about to be read whole. Did it not count until a controller has looked, all its copies would
-        // seem to be missing, and be made once more.
-        fileservers::count(&room.db, id).await?;
-        for part in &believed.parts {
-            add_part(room, part).await?;
+            .ok_or_else(|| CliError::usage(format!("the agent at {url} does not know fileserver {name}")))?;
+        let id = fileservers::add(&context.db, name, rack, url, agent).await?;
+        // The whole disk is about to be scanned, so mark it countable now. Otherwise its replicas
+        // would appear missing and be re-replicated before a controller checks it.
+        fileservers::mark_countable(&context.db, id).await?;
+        for component in &trusted.components {
+            restore_component(context, component).await?;
         }
-        chosen.push(name.to_owned());
+        selected.push(name.to_owned());
     }
-    let places = room.fileservers(&chosen).await?;
-    if places.is_empty() {
-        return Err(Failure::usage("the database knows no fileserver")
-            .hint("name each as --fileserver NAME=RACK@URL")
+    let resolve_targets = context.fileservers(&selected).await?;
+    if resolve_targets.is_empty() {
+        return Err(CliError::usage("the database has no fileservers")
+            .hint("specify each with --fileserver NAME=RACK@URL")
             .into());
     }
-    Ok(places)
+    Ok(resolve_targets)
 }
 
-/// Other parts come back with their keys. A fileserver's part comes with its fileserver.
-async fn add_part(room: &Room, part: &Part) -> anyhow::Result<()> {
-    if part.role != Role::Agent {
-        parts::add(&room.db, part).await?;
+/// Restores a component and its key. Agents are skipped, because they are added with their
+/// fileserver.
+async fn restore_component(context: &InventoryContext, component: &Component) -> anyhow::Result<()> {
+    if component.role != Role::Agent {
+        components::add(&context.db, component).await?;
     }
     Ok(())
 }
 
-async fn write(room: &Room, batch: Vec<(RepositoryId, Decision)>, report: &mut Report) -> anyhow::Result<()> {
-    let restored: Vec<Restored> = batch.iter().filter_map(|(_, one)| one.restored.clone()).collect();
-    let rebuilt = rebuild::restore(&room.db, &restored, report.dry_run).await?;
+async fn write_batch(context: &InventoryContext, batch: Vec<(RepositoryId, RestoreDecision)>, report: &mut InventoryImportReport) -> anyhow::Result<()> {
+    let restored: Vec<RestoredRepository> = batch.iter().filter_map(|(_, entry)| entry.restored.clone()).collect();
+    let rebuilt = rebuild::restore(&context.db, &restored, report.dry_run).await?;
     let ids: Vec<_> = batch.iter().map(|(id, _)| *id).collect();
-    let rows = repositories::by_ids(&room.db, &ids).await?;
+    let rows = repositories::by_ids(&context.db, &ids).await?;
     for (id, decision) in batch {
-        let name = decision.restored.as_ref().map(|one| one.name.clone()).unwrap_or_default();
+        let name = decision.restored.as_ref().map(|entry| entry.name.clone()).unwrap_or_default();
         let mut conflicts = decision.conflicts;
-        if let Some(one) = decision.restored.filter(|_| rebuilt.made.contains(&id)) {
+        if let Some(entry) = decision.restored.filter(|_| rebuilt.created.contains(&id)) {
             report.repositories += 1;
-            report.copies += one.copies.len() as u64;
-            report.in_sync += one.copies.iter().filter(|copy| copy.in_sync).count() as u64;
+            report.replicas += entry.replicas.len() as u64;
+            report.in_sync += entry.replicas.iter().filter(|replica| replica.in_sync).count() as u64;
         } else {
             report.known += 1;
             conflicts.clear();
             let row = rows.iter().find(|row| row.id == id);
-            if row.is_none() && repositories::import(&room.db, id).await?.is_some() {
+            if row.is_none() && repositories::import(&context.db, id).await?.is_some() {
                 conflicts
-                    .push("its import is not finished: the same import again goes on with it".to_owned());
+                    .push("has an unfinished import; run the same import again to resume it".to_owned());
             }
-            let removed_on_disk = restored.iter().any(|one| one.id == id && one.removed);
+            let removed_on_disk = restored.iter().any(|entry| entry.id == id && entry.removed);
             if removed_on_disk && row.is_some_and(|row| row.removed_at.is_none()) {
                 conflicts.push(
                     "is marked as removed on disk but live in the database; run `trued repo remove` again"
                         .to_owned(),
                 );
             }
-            let newest = restored.iter().find(|one| one.id == id).map_or(0, |one| one.version);
+            let newest = restored.iter().find(|entry| entry.id == id).map_or(0, |entry| entry.version);
             if let Some(row) = row.filter(|row| row.version < newest) {
                 conflicts.push(format!(
-                    "HISTORY_LOST: the database has version {}, a disk {newest}; its row stays",
+                    "HISTORY_LOST: the database has version {}, but a disk has {newest}; the row is unchanged",
                     row.version
                 ));
             }
         }
-        if let Some((_, other)) = rebuilt.renamed.iter().find(|(one, _)| *one == id) {
-            conflicts.push(format!("another repository has its name: it is made as {other}"));
+        if let Some((_, other)) = rebuilt.renamed.iter().find(|(entry, _)| *entry == id) {
+            conflicts.push(format!("its name is taken by another repository; restored as {other}"));
         }
-        for what in conflicts {
-            report.more_conflicts |= report.conflicts.len() >= LISTED;
-            if report.conflicts.len() < LISTED {
-                report.conflicts.push(Conflict { repository: id.0, name: name.clone(), what });
+        for description in conflicts {
+            report.more_conflicts |= report.conflicts.len() >= MAX_LISTED_CONFLICTS;
+            if report.conflicts.len() < MAX_LISTED_CONFLICTS {
+                report.conflicts.push(Conflict { repository: id.0, name: name.clone(), message: description });
             }
         }
     }
     Ok(())
 }
 
-fn text(report: &Report) -> String {
-    let verb = if report.dry_run { "would be made" } else { "made" };
+fn render(report: &InventoryImportReport) -> String {
+    let verb = if report.dry_run { "would be restored" } else { "made" };
     let mut lines = vec![
-        format!("FILESERVERS  {} asked: {}", report.fileservers.len(), report.fileservers.join(", ")),
+        format!("FILESERVERS  {} scanned: {}", report.fileservers.len(), report.fileservers.join(", ")),
         format!(
-            "REPOSITORIES {} {verb}, {} known already; numbers up to {} are not given again",
+            "REPOSITORIES {} {verb}, {} already known; IDs up to {} will not be reused",
             report.repositories, report.known, report.highest
         ),
-        format!("COPIES       {} {verb}, {} of them in sync", report.copies, report.in_sync),
+        format!("REPLICAS     {} {verb}, {} of them in sync", report.replicas, report.in_sync),
     ];
     if !report.conflicts.is_empty() {
         let rows = report
             .conflicts
             .iter()
-            .map(|one| vec![one.repository.to_string(), one.name.clone(), one.what.clone()]);
+            .map(|entry| vec![entry.repository.to_string(), entry.name.clone(), entry.message.clone()]);
         lines.push(String::new());
         lines.push(output::table(&["REPOSITORY", "NAME", "CONFLICT"], rows));
     }
     if report.more_conflicts {
-        lines.push(format!("more than {LISTED} conflicts: the rest is not listed"));
+        lines.push(format!("only the first {MAX_LISTED_CONFLICTS} conflicts are listed"));
     }
     lines.join("\n")
 }

@@ -1,32 +1,32 @@
-//! `trued inventory verify`: disks against the database, read only.
+//! `trued inventory verify`: compares disks with the database without changing either.
 
-use super::walk::Disk;
-use super::{Asked, Room};
-use crate::cli::args::Global;
+use super::walk::DiskCursor;
+use super::{InventoryArgs, InventoryContext};
+use crate::cli::args::GlobalArgs;
 use crate::cli::failure::Exit;
 use crate::cli::output::{self, counted};
 use crate::database::{inventory, repositories};
-use crate::model::contents::Held;
+use crate::model::contents::StoredReplica;
 use crate::model::fleet::{Replica, ReplicaState, Repository};
 use crate::model::id::{FileserverId, RepositoryId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
-/// Differences that are listed.
-const LISTED: usize = 10_000;
-/// Rows of one page.
-const PAGE: i64 = 1_000;
+/// Maximum number of differences in the report.
+const MAX_LISTED_DIFFERENCES: usize = 10_000;
+/// Rows per database query.
+const PAGE_SIZE: i64 = 1_000;
 
-/// What was compared, and what differs.
+/// Result of the comparison.
 #[derive(Debug, Default, Serialize)]
-struct Report {
-    /// Fileservers that were asked.
+struct InventoryVerifyReport {
+    /// Fileservers that were scanned.
     fileservers: Vec<String>,
-    /// Copies that were compared.
+    /// Number of replicas compared.
     compared: u64,
-    /// Differences in all.
+    /// Total number of differences.
     different: u64,
-    /// The first of them.
+    /// The first differences, up to the listing limit.
     differences: Vec<Difference>,
 }
 
@@ -35,54 +35,55 @@ struct Difference {
     fileserver: String,
     repository: i64,
     name: String,
-    /// `missing`, `untracked`, `checksum`, `damaged`, `identity`, `history-lost`.
-    what: &'static str,
-    /// What the database says, and what the disk says.
-    said: String,
+    /// One of `missing`, `untracked`, `checksum`, `damaged`, `identity` or `history-lost`.
+    kind: &'static str,
+    /// The state in the database and the state on disk.
+    detail: String,
 }
 
-pub(super) async fn run(global: &Global, asked: &Asked) -> anyhow::Result<Exit> {
-    let room = Room::open(global, asked, false).await?;
-    let places = room.fileservers(&asked.fileservers).await?;
-    let mut report = Report::default();
-    for place in places {
-        report.fileservers.push(place.end.name.clone());
-        compare(&room, Disk::new(place), &mut report).await?;
+pub(super) async fn run(global: &GlobalArgs, args: &InventoryArgs) -> anyhow::Result<Exit> {
+    let context = InventoryContext::open(global, args, false).await?;
+    let targets = context.fileservers(&args.fileservers).await?;
+    let mut report = InventoryVerifyReport::default();
+    for target in targets {
+        report.fileservers.push(target.endpoint.name.clone());
+        compare(&context, DiskCursor::new(target), &mut report).await?;
     }
-    output::answer(global.output, &report, || text(&report))?;
-    room.db.close().await;
+    output::print_value(global.output, &report, || render(&report))?;
+    context.db.close().await;
     Ok(if report.different == 0 { Exit::Done } else { Exit::Open })
 }
 
-/// Compares one disk, a page of it at a time.
-async fn compare(room: &Room, mut disk: Disk, report: &mut Report) -> anyhow::Result<()> {
+/// Compares one disk, one page at a time.
+async fn compare(context: &InventoryContext, mut disk: DiskCursor, report: &mut InventoryVerifyReport) -> anyhow::Result<()> {
     let mut after = RepositoryId(0);
     loop {
-        disk.fill(&room.agents).await?;
-        let held = disk.take();
-        // Past the last page the disk has nothing, however much the database has.
-        let through = if disk.is_read() { RepositoryId(i64::MAX) } else { disk.through };
-        let expected = expected(room, disk.place.id, after, through).await?;
-        let here = Here { fileserver: &disk.place.end.name, id: disk.place.id };
-        look(room, &here, &held, &expected, report).await?;
-        if disk.is_read() {
+        disk.fill(&context.agents).await?;
+        let on_disk = disk.take();
+        // After the disk's last page, compare all remaining database rows.
+        let through = if disk.is_exhausted() { RepositoryId(i64::MAX) } else { disk.through };
+        let expected = expected(context, disk.target.id, after, through).await?;
+        let location = FileserverRef { fileserver: &disk.target.endpoint.name, id: disk.target.id };
+        compare_page(context, &location, &on_disk, &expected, report).await?;
+        if disk.is_exhausted() {
             return Ok(());
         }
         after = through;
     }
 }
 
-/// What the database believes there, above `after` and up to `through`.
+/// Returns the repositories that the database expects on a fileserver, with IDs in `(after,
+/// through]`.
 async fn expected(
-    room: &Room,
+    context: &InventoryContext,
     fileserver: FileserverId,
     mut after: RepositoryId,
     through: RepositoryId,
 ) -> anyhow::Result<BTreeSet<RepositoryId>> {
     let mut all = BTreeSet::new();
     loop {
-        let page = inventory::expected(&room.db, fileserver, after, PAGE).await?;
-        let full = i64::try_from(page.len()).unwrap_or(0) >= PAGE;
+        let page = inventory::expected(&context.db, fileserver, after, PAGE_SIZE).await?;
+        let full = i64::try_from(page.len()).unwrap_or(0) >= PAGE_SIZE;
         all.extend(page.iter().copied().filter(|id| *id <= through));
         match page.last() {
             Some(last) if full && *last < through => after = *last,
@@ -91,45 +92,45 @@ async fn expected(
     }
 }
 
-struct Here<'a> {
+struct FileserverRef<'a> {
     fileserver: &'a str,
     id: FileserverId,
 }
 
-async fn look(
-    room: &Room,
-    here: &Here<'_>,
-    held: &[Held],
+async fn compare_page(
+    context: &InventoryContext,
+    location: &FileserverRef<'_>,
+    on_disk: &[StoredReplica],
     expected: &BTreeSet<RepositoryId>,
-    report: &mut Report,
+    report: &mut InventoryVerifyReport,
 ) -> anyhow::Result<()> {
     let ids: BTreeSet<RepositoryId> =
-        held.iter().map(|one| one.repository).chain(expected.iter().copied()).collect();
+        on_disk.iter().map(|entry| entry.repository).chain(expected.iter().copied()).collect();
     let ids: Vec<_> = ids.into_iter().collect();
-    for some in ids.chunks(1_000) {
-        let rows = repositories::by_ids(&room.db, some).await?;
+    for batch in ids.chunks(1_000) {
+        let rows = repositories::by_ids(&context.db, batch).await?;
         let rows: BTreeMap<_, _> = rows.into_iter().map(|row| (row.id, row)).collect();
-        let replicas = repositories::replicas_of(&room.db, some).await?;
-        for id in some {
+        let replicas = repositories::replicas_of(&context.db, batch).await?;
+        for id in batch {
             let replica =
-                replicas.iter().find(|one| one.repository_id == *id && one.fileserver_id == here.id);
-            let held = held.iter().find(|one| one.repository == *id);
+                replicas.iter().find(|entry| entry.repository_id == *id && entry.fileserver_id == location.id);
+            let on_disk = on_disk.iter().find(|entry| entry.repository == *id);
             report.compared += 1;
-            if let Some((what, mut said)) = difference(rows.get(id), replica, held) {
-                let is_listed = report.differences.len() < LISTED;
-                if is_listed && !rows.contains_key(id) && repositories::import(&room.db, *id).await?.is_some()
+            if let Some((kind, mut details)) = difference(rows.get(id), replica, on_disk) {
+                let is_listed = report.differences.len() < MAX_LISTED_DIFFERENCES;
+                if is_listed && !rows.contains_key(id) && repositories::import(&context.db, *id).await?.is_some()
                 {
-                    said =
-                        String::from("the database: an import that is not finished; the disk: a copy of it");
+                    details =
+                        String::from("database: unfinished import; disk: a replica of it");
                 }
                 let name = rows.get(id).map(|row| row.name.clone());
-                let name = name.or_else(|| Some(held?.identity.as_ref()?.name.clone())).unwrap_or_default();
+                let name = name.or_else(|| Some(on_disk?.identity.as_ref()?.name.clone())).unwrap_or_default();
                 report.add(Difference {
-                    fileserver: here.fileserver.to_owned(),
+                    fileserver: location.fileserver.to_owned(),
                     repository: id.0,
                     name,
-                    what,
-                    said,
+                    kind,
+                    detail: details,
                 });
             }
         }
@@ -137,69 +138,69 @@ async fn look(
     Ok(())
 }
 
-impl Report {
+impl InventoryVerifyReport {
     fn add(&mut self, difference: Difference) {
         self.different += 1;
-        if self.differences.len() < LISTED {
+        if self.differences.len() < MAX_LISTED_DIFFERENCES {
             self.differences.push(difference);
         }
     }
 }
 
-/// The worst difference between a row and a disk.
+/// Returns the most severe difference between the database and the disk.
 fn difference(
     row: Option<&Repository>,
     replica: Option<&Replica>,
-    held: Option<&Held>,
+    on_disk: Option<&StoredReplica>,
 ) -> Option<(&'static str, String)> {
-    let believed = replica.filter(|one| matches!(one.state, ReplicaState::Live | ReplicaState::Leaving));
-    match (row, replica, held) {
+    let recorded = replica.filter(|entry| matches!(entry.state, ReplicaState::Live | ReplicaState::Leaving));
+    match (row, replica, on_disk) {
         (_, _, None) => {
-            believed.map(|one| ("missing", format!("the database: {}; the disk: nothing", one.state)))
+            recorded.map(|entry| ("missing", format!("database: {}; disk: no replica", entry.state)))
         }
         (None, _, Some(_)) | (_, None, Some(_)) => {
-            Some(("untracked", "the database: no copy here; the disk: one".to_owned()))
+            Some(("untracked", "database: no replica; disk: a replica".to_owned()))
         }
-        (Some(row), Some(replica), Some(held)) => differs(row, replica, held),
+        (Some(row), Some(replica), Some(on_disk)) => content_difference(row, replica, on_disk),
     }
 }
 
-fn differs(row: &Repository, replica: &Replica, held: &Held) -> Option<(&'static str, String)> {
-    let version = held.identity.as_ref().map_or(0, |identity| identity.version);
+fn content_difference(row: &Repository, replica: &Replica, on_disk: &StoredReplica) -> Option<(&'static str, String)> {
+    let version = on_disk.identity.as_ref().map_or(0, |identity| identity.version);
     if version > row.version {
-        return Some(("history-lost", format!("the database: version {}; the disk: {version}", row.version)));
+        return Some(("history-lost", format!("database: version {}; disk: version {version}", row.version)));
     }
-    // What is being made or removed is not believed to be anything yet.
+    // A replica that is being created or removed has no expected content.
     if !matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving) {
         return None;
     }
-    if held.checksum.is_none() {
-        let why = held.problem.as_deref().unwrap_or("its references cannot be read");
-        return replica.checksum.is_some().then(|| ("damaged", format!("the disk: {why}")));
+    if on_disk.checksum.is_none() {
+        let why = on_disk.problem.as_deref().unwrap_or("its refs cannot be read");
+        return replica.checksum.is_some().then(|| ("damaged", format!("disk: {why}")));
     }
-    if held.checksum != replica.checksum {
-        let believed = if replica.in_sync { "in sync" } else { "not in sync" };
-        let is = if held.checksum == row.checksum { "the definitive references" } else { "other references" };
-        return Some(("checksum", format!("the database: {believed}; the disk: {is}")));
+    if on_disk.checksum != replica.checksum {
+        let recorded = if replica.in_sync { "in sync" } else { "not in sync" };
+        let actual = if on_disk.checksum == row.checksum { "the authoritative refs" } else { "different refs" };
+        return Some(("checksum", format!("database: {recorded}; disk: {actual}")));
     }
-    let said = held.identity.as_ref();
-    let same = said.is_some_and(|said| said.name == row.name && said.object_format == row.object_format);
+    let disk_identity = on_disk.identity.as_ref();
+    let same = disk_identity.is_some_and(|disk_identity| disk_identity.name == row.name && disk_identity.object_format == row.object_format);
     (!same).then(|| {
-        let name = said.map_or("nothing that can be read", |said| said.name.as_str());
-        ("identity", format!("the database: {}; beside the copy: {name}", row.name))
+        let name = disk_identity.map_or("no readable identity", |disk_identity| disk_identity.name.as_str());
+        ("identity", format!("database: {}; disk: {name}", row.name))
     })
 }
 
-fn text(report: &Report) -> String {
+fn render(report: &InventoryVerifyReport) -> String {
     let mut lines = Vec::new();
     if !report.differences.is_empty() {
-        let rows = report.differences.iter().map(|one| {
+        let rows = report.differences.iter().map(|entry| {
             vec![
-                one.fileserver.clone(),
-                one.repository.to_string(),
-                one.name.clone(),
-                one.what.to_owned(),
-                one.said.clone(),
+                entry.fileserver.clone(),
+                entry.repository.to_string(),
+                entry.name.clone(),
+                entry.kind.to_owned(),
+                entry.detail.clone(),
             ]
         });
         lines.push(output::table(&["FILESERVER", "REPOSITORY", "NAME", "DIFFERENCE", "SAID"], rows));
@@ -210,8 +211,8 @@ fn text(report: &Report) -> String {
         counted(report.fileservers.len() as u64, "fileserver"),
         report.different
     ));
-    if report.different > LISTED as u64 {
-        lines.push(format!("the first {LISTED} are listed"));
+    if report.different > MAX_LISTED_DIFFERENCES as u64 {
+        lines.push(format!("only the first {MAX_LISTED_DIFFERENCES} are listed"));
     }
     lines.join("\n")
 }
@@ -220,39 +221,39 @@ fn text(report: &Report) -> String {
 mod tests {
     use super::*;
     use crate::model::checksum::Checksum;
-    use crate::model::contents::EpochsAnswer;
-    use crate::model::wire::Identity;
-    use crate::repair::testing::{definitive, repository};
+    use crate::model::contents::EpochsResponse;
+    use crate::model::wire::ReplicaIdentity;
+    use crate::repair::testing::{authoritative_checksum, repository};
 
-    fn held(version: i64, checksum: Option<Checksum>) -> Held {
+    fn on_disk(version: i64, checksum: Option<Checksum>) -> StoredReplica {
         let row = repository(1, &[1]).repository;
         let (id, format, name) = (row.id, row.object_format, row.name);
-        let identity = Identity { repository: id, name, object_format: format, wanted: 3, version };
-        let (problem, epochs) = (None, EpochsAnswer::default());
-        Held { repository: id, identity: Some(identity), checksum, problem, bytes: 1, epochs, removal: None }
+        let identity = ReplicaIdentity { repository: id, name, object_format: format, replication_factor: 3, version };
+        let (problem, epochs) = (None, EpochsResponse::default());
+        StoredReplica { repository: id, identity: Some(identity), checksum, problem, bytes: 1, epochs, removal: None }
     }
 
-    fn what(replica: Option<&Replica>, held: Option<&Held>) -> Option<&'static str> {
+    fn kind(replica: Option<&Replica>, on_disk: Option<&StoredReplica>) -> Option<&'static str> {
         let row = repository(1, &[1]).repository;
-        difference(Some(&row), replica, held).map(|(what, _)| what)
+        difference(Some(&row), replica, on_disk).map(|(kind, _)| kind)
     }
 
     #[test]
-    fn each_difference_has_its_name_and_the_worst_is_told() {
+    fn reports_most_severe_difference() {
         let replica = repository(1, &[1]).replicas.remove(0);
-        let (good, other) = (definitive(), Checksum { key: 1, sum: [9; 32] });
-        assert_eq!(what(Some(&replica), Some(&held(1, Some(good)))), None);
-        assert_eq!(what(Some(&replica), None), Some("missing"));
-        assert_eq!(what(None, Some(&held(1, Some(good)))), Some("untracked"));
-        assert_eq!(difference(None, None, Some(&held(1, Some(good)))).unwrap().0, "untracked");
-        assert_eq!(what(Some(&replica), Some(&held(1, Some(other)))), Some("checksum"));
-        assert_eq!(what(Some(&replica), Some(&held(1, None))), Some("damaged"));
-        assert_eq!(what(Some(&replica), Some(&held(2, Some(other)))), Some("history-lost"));
-        let mut renamed = held(1, Some(good));
+        let (good, other) = (authoritative_checksum(), Checksum { key: 1, sum: [9; 32] });
+        assert_eq!(kind(Some(&replica), Some(&on_disk(1, Some(good)))), None);
+        assert_eq!(kind(Some(&replica), None), Some("missing"));
+        assert_eq!(kind(None, Some(&on_disk(1, Some(good)))), Some("untracked"));
+        assert_eq!(difference(None, None, Some(&on_disk(1, Some(good)))).unwrap().0, "untracked");
+        assert_eq!(kind(Some(&replica), Some(&on_disk(1, Some(other)))), Some("checksum"));
+        assert_eq!(kind(Some(&replica), Some(&on_disk(1, None))), Some("damaged"));
+        assert_eq!(kind(Some(&replica), Some(&on_disk(2, Some(other)))), Some("history-lost"));
+        let mut renamed = on_disk(1, Some(good));
         renamed.identity.as_mut().unwrap().name = "old".into();
-        assert_eq!(what(Some(&replica), Some(&renamed)), Some("identity"));
-        let made = Replica { state: ReplicaState::Creating, ..replica };
-        assert_eq!(what(Some(&made), Some(&held(1, Some(other)))), None);
-        assert_eq!(what(Some(&made), None), None);
+        assert_eq!(kind(Some(&replica), Some(&renamed)), Some("identity"));
+        let creating = Replica { state: ReplicaState::Creating, ..replica };
+        assert_eq!(kind(Some(&creating), Some(&on_disk(1, Some(other)))), None);
+        assert_eq!(kind(Some(&creating), None), None);
     }
 }

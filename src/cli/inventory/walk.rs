@@ -1,123 +1,124 @@
-//! All copies of several fileservers side by side, repository by repository, with a page of each in memory.
+//! Merges the inventories of several fileservers by repository ID, with about one page of each in
+//! memory.
 
-use super::super::failure::{Exit, Failure};
-use crate::fleet::{Agents, CallError};
-use crate::model::contents::Held;
-use crate::model::grant::End;
+use super::super::failure::{Exit, CliError};
+use crate::fleet::{AgentClient, CallError};
+use crate::model::contents::StoredReplica;
+use crate::model::grant::Endpoint;
 use crate::model::id::{FileserverId, RepositoryId};
 use futures::future::join_all;
 use std::collections::VecDeque;
 use std::time::Duration;
 
-/// Copies in one page.
-const PAGE: i64 = 200;
-/// A disk of which no more than so many are left is read on while another one is waited for.
-const LOW: usize = 100;
-/// An agent that has just started is asked again so often, a second apart.
-const TRIES: u32 = 120;
+/// Replicas per page.
+const PAGE_SIZE: i64 = 200;
+/// Buffer size at or below which a disk is prefetched while another disk is being read.
+const PREFETCH_THRESHOLD: usize = 100;
+/// Retries, one second apart, while an agent is still starting.
+const MAX_BUSY_RETRIES: u32 = 120;
 
-/// One fileserver that is asked.
+/// A fileserver to scan.
 #[derive(Debug, Clone)]
-pub(super) struct Place {
-    /// Its number.
+pub(super) struct ScanTarget {
+    /// Fileserver ID.
     pub(super) id: FileserverId,
-    /// Its agent.
-    pub(super) end: End,
+    /// Endpoint of its agent.
+    pub(super) endpoint: Endpoint,
 }
 
-/// One fileserver's copies, in the order of their repositories.
+/// Cursor over one fileserver's replicas, ordered by repository ID.
 #[derive(Debug)]
-pub(super) struct Disk {
-    pub(super) place: Place,
-    /// Copies that were read and not taken.
-    held: VecDeque<Held>,
-    /// How far was read.
+pub(super) struct DiskCursor {
+    pub(super) target: ScanTarget,
+    /// Replicas that were fetched but not yet consumed.
+    buffered: VecDeque<StoredReplica>,
+    /// Highest repository ID covered so far.
     pub(super) through: RepositoryId,
-    more: bool,
-    /// The highest number that ever stood there.
+    has_more: bool,
+    /// Highest repository ID ever stored on this disk.
     pub(super) highest: RepositoryId,
 }
 
-impl Disk {
-    pub(super) fn new(place: Place) -> Self {
+impl DiskCursor {
+    pub(super) fn new(target: ScanTarget) -> Self {
         let zero = RepositoryId(0);
-        Self { place, held: VecDeque::new(), through: zero, more: true, highest: zero }
+        Self { target, buffered: VecDeque::new(), through: zero, has_more: true, highest: zero }
     }
 
-    /// Reads the next page, if one is left and all of the last one was taken. `false`: nothing is left.
-    pub(super) async fn fill(&mut self, agents: &Agents) -> anyhow::Result<bool> {
-        self.read_on(agents, 0).await?;
-        Ok(!self.held.is_empty())
+    /// Fetches the next page if the buffer is empty. Returns `false` if no replicas remain.
+    pub(super) async fn fill(&mut self, agents: &AgentClient) -> anyhow::Result<bool> {
+        self.prefetch(agents, 0).await?;
+        Ok(!self.buffered.is_empty())
     }
 
-    /// Reads pages until more than `low` copies wait, or nothing is left.
-    async fn read_on(&mut self, agents: &Agents, low: usize) -> anyhow::Result<()> {
-        while self.held.len() <= low && self.more {
-            let page = patient(agents, &self.place.end, self.through).await?;
+    /// Fetches pages until more than `low` replicas are buffered or none remain.
+    async fn prefetch(&mut self, agents: &AgentClient, low: usize) -> anyhow::Result<()> {
+        while self.buffered.len() <= low && self.has_more {
+            let page = fetch_page(agents, &self.target.endpoint, self.through).await?;
             self.through = page.through;
-            self.more = page.more;
+            self.has_more = page.more;
             self.highest = self.highest.max(page.highest);
-            self.held.extend(page.held);
+            self.buffered.extend(page.replicas);
         }
         Ok(())
     }
 
-    /// Takes all that was read.
-    pub(super) fn take(&mut self) -> Vec<Held> {
-        std::mem::take(&mut self.held).into()
+    /// Drains the buffer.
+    pub(super) fn take(&mut self) -> Vec<StoredReplica> {
+        std::mem::take(&mut self.buffered).into()
     }
 
-    /// Whether all was read.
-    pub(super) const fn is_read(&self) -> bool {
-        !self.more
+    /// Whether all pages have been fetched.
+    pub(super) const fn is_exhausted(&self) -> bool {
+        !self.has_more
     }
 
-    fn next(&self) -> Option<RepositoryId> {
-        self.held.front().map(|held| held.repository)
+    fn peek_id(&self) -> Option<RepositoryId> {
+        self.buffered.front().map(|replica| replica.repository)
     }
 }
 
-/// The copies of the next repository, on whichever disks; none: nothing is left.
+/// Returns the replicas of the next repository from all disks, or `None` at the end.
 pub(super) async fn next(
-    agents: &Agents,
-    disks: &mut [Disk],
-) -> anyhow::Result<Option<Vec<(FileserverId, String, Held)>>> {
-    if disks.iter().any(|disk| disk.held.is_empty() && disk.more) {
-        // Each asks an agent of its own. What is told of several failures is the first disk's.
-        let reads = disks.iter_mut().map(|disk| disk.read_on(agents, LOW));
+    agents: &AgentClient,
+    disks: &mut [DiskCursor],
+) -> anyhow::Result<Option<Vec<(FileserverId, String, StoredReplica)>>> {
+    if disks.iter().any(|disk| disk.buffered.is_empty() && disk.has_more) {
+        // Query the agents concurrently. If several fail, report the first disk's error.
+        let reads = disks.iter_mut().map(|disk| disk.prefetch(agents, PREFETCH_THRESHOLD));
         join_all(reads).await.into_iter().collect::<anyhow::Result<()>>()?;
     }
-    let Some(id) = disks.iter().filter_map(Disk::next).min() else { return Ok(None) };
-    let here = disks.iter_mut().filter(|disk| disk.next() == Some(id));
-    let copies = here.filter_map(|disk| {
-        let held = disk.held.pop_front()?;
-        Some((disk.place.id, disk.place.end.name.clone(), held))
+    let Some(id) = disks.iter().filter_map(DiskCursor::peek_id).min() else { return Ok(None) };
+    let matching = disks.iter_mut().filter(|disk| disk.peek_id() == Some(id));
+    let replicas = matching.filter_map(|disk| {
+        let replica = disk.buffered.pop_front()?;
+        Some((disk.target.id, disk.target.endpoint.name.clone(), replica))
     });
-    Ok(Some(copies.collect()))
+    Ok(Some(replicas.collect()))
 }
 
-/// Asks until the agent's first sweep is over.
-async fn patient(
-    agents: &Agents,
-    to: &End,
+/// Fetches a page, retrying until the agent has finished its first inventory scan.
+async fn fetch_page(
+    agents: &AgentClient,
+    endpoint: &Endpoint,
     after: RepositoryId,
 ) -> anyhow::Result<crate::model::contents::ContentsPage> {
-    let mut tries = 0;
+    let mut retries = 0;
     loop {
-        match agents.contents(to, after, PAGE).await {
+        match agents.contents(endpoint, after, PAGE_SIZE).await {
             Ok(page) => return Ok(page),
-            Err(CallError::Refused(refusal))
-                if refusal.code == crate::model::wire::RefusalCode::Busy && tries < TRIES =>
+            Err(CallError::Rejected(rpc_error))
+                if rpc_error.code == crate::model::wire::RpcErrorCode::Busy && retries < MAX_BUSY_RETRIES =>
             {
-                tries += 1;
+                retries += 1;
                 tokio::time::sleep(Duration::from_secs(1)).await;
             }
             Err(error @ (CallError::Unreachable { .. } | CallError::TimedOut { .. })) => {
-                return Err(Failure::new(Exit::Unreachable, error.to_string())
-                    .hint("every fileserver must answer; name those that do with --fileserver")
+                return Err(CliError::new(Exit::Unreachable, error.to_string())
+                    .hint("every fileserver must be reachable; select the reachable ones with --fileserver")
                     .into());
             }
-            Err(error) => return Err(anyhow::Error::new(error).context(format!("asking {}", to.name))),
+            Err(error) => return Err(anyhow::Error::new(error).context(format!("querying {}", endpoint.name))),
         }
     }
 }

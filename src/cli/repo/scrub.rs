@@ -1,12 +1,12 @@
 //! `trued repo scrub`: requests a scrub and optionally waits for the results.
 
-use crate::cli::args::{Change, Global};
-use crate::cli::client::Client;
-use crate::cli::failure::{Exit, Failure};
+use crate::cli::args::{ChangeArgs, GlobalArgs};
+use crate::cli::client::ApiClient;
+use crate::cli::failure::{Exit, CliError};
 use crate::cli::{drain, output};
-use crate::http::shapes::{Changed, ReplicaShown, RepositoryShown, ScrubRequest, Why};
+use crate::http::types::{ChangeResponse, ReplicaDetails, RepositoryDetails, ScrubRequest, SubjectReport};
 use crate::model::Millis;
-use crate::model::amount::counted;
+use crate::model::humanize::format_count;
 use crate::model::fleet::ReplicaState;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -14,45 +14,46 @@ use tokio::time::Instant;
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) async fn run(
-    global: &Global,
+    global: &GlobalArgs,
     name: &str,
     wait: bool,
     timeout: Option<&str>,
-    change: Change,
+    change: ChangeArgs,
 ) -> anyhow::Result<Exit> {
-    let (client, deadline) = (Client::new(global)?, drain::until(timeout)?);
-    let repository: RepositoryShown = client.get(&["repositories", name], &[]).await?;
+    let (client, deadline) = (ApiClient::new(global)?, drain::parse_deadline(timeout)?);
+    let repository: RepositoryDetails = client.get(&["repositories", name], &[]).await?;
     let subject = [("subject", format!("repository:{}", repository.id))];
-    let requested_at = client.get::<Why>(&["why"], &subject).await?.now;
+    let requested_at = client.get::<SubjectReport>(&["why"], &subject).await?.now;
     let request = ScrubRequest { reason: change.reason, dry_run: change.dry_run };
-    let mut response: Changed = client.post(&["repositories", name, "scrub"], &request).await?;
+    let mut response: ChangeResponse = client.post(&["repositories", name, "scrub"], &request).await?;
     let mut exit = Exit::Done;
     if wait && response.changed {
         (exit, response.message) = loop {
-            let history: Why = client.get(&["why"], &subject).await?;
+            let history: SubjectReport = client.get(&["why"], &subject).await?;
             if let Some(report) = report(&history, requested_at) {
                 break report;
             }
             if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                 let message = format!("timed out waiting for the scrub of {name}; the scrub continues");
                 let hint = format!("`trued why {name}` shows its progress");
-                return Err(Failure::new(Exit::TimedOut, message).hint(hint).into());
+                return Err(CliError::new(Exit::TimedOut, message).hint(hint).into());
             }
             tokio::time::sleep(POLL_INTERVAL).await;
         };
     }
-    output::answer(global.output, &response, || response.message.clone())?;
+    output::print_value(global.output, &response, || response.message.clone())?;
     Ok(exit)
 }
 
-/// Returns the exit code and the results, or `None` while a reachable replica awaits its scrub or repair.
-fn report(history: &Why, requested_at: Millis) -> Option<(Exit, String)> {
+/// Returns the exit code and the results, or `None` while a reachable replica awaits its scrub or
+/// repair.
+fn report(history: &SubjectReport, requested_at: Millis) -> Option<(Exit, String)> {
     let replicas = history.repository.iter().flat_map(|repository| &repository.replicas);
     let (healthy, unfinished): (Vec<_>, Vec<_>) = replicas
         .filter(|replica| matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving))
         .partition(|replica| replica.in_sync && !replica.scrub_pending);
     let is_reachable =
-        |replica: &&ReplicaShown| !matches!(replica.left_out.as_deref(), Some("offline" | "other root"));
+        |replica: &&ReplicaDetails| !matches!(replica.excluded_reason.as_deref(), Some("offline" | "other root"));
     // An attempt updates its replica shortly before it records its own result.
     let is_running =
         history.attempts.iter().any(|attempt| attempt.step == "scrub" && attempt.finished_at.is_none());
@@ -79,7 +80,7 @@ fn report(history: &Why, requested_at: Millis) -> Option<(Exit, String)> {
     });
     let mut lines = vec![
         output::table(&["FILESERVER", "REPAIR", "OUTCOME", "RESULT"], rows),
-        format!("{}: {} checked and healthy", history.subject, counted(healthy.len(), "replica")),
+        format!("{}: {} checked and healthy", history.subject, format_count(healthy.len(), "replica")),
     ];
     if salvage_failed {
         lines.push("every replica is corrupt and salvage failed; see the NO_COPY runbook".to_owned());
@@ -92,12 +93,12 @@ fn report(history: &Why, requested_at: Millis) -> Option<(Exit, String)> {
 }
 
 /// Formats the `SCRUBBED` column of `repo show`.
-pub(super) fn status(replica: &ReplicaShown, now: Millis) -> String {
+pub(super) fn status(replica: &ReplicaDetails, now: Millis) -> String {
     if replica.corruption.is_some() {
         "corrupt".to_owned()
     } else if replica.scrub_pending {
         "pending".to_owned()
     } else {
-        output::moment_or_dash(replica.scrubbed_at, now)
+        output::format_optional_timestamp(replica.scrubbed_at, now)
     }
 }

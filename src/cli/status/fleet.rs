@@ -1,70 +1,70 @@
-//! What `trued status` says of fileservers, of those that are being emptied, and of the other parts.
+//! The fileserver, evacuation and component sections of `trued status`.
 
-use super::super::output::{age, band, counted, cut, wrapped};
+use super::super::output::{format_duration, format_estimate, counted, truncate, wrap_text};
 use super::WIDTH;
-use crate::http::shapes::{DrainShown, FileserverRow, PartRow, Status};
+use crate::http::types::{DrainSummary, FileserverSummary, ComponentStatus, FleetStatus};
 use crate::model::Millis;
-use crate::model::amount::listed;
+use crate::model::humanize::format_list;
 use crate::model::fleet::Health;
 use crate::model::grant::Role;
 use std::fmt::Write as _;
 
-/// Silent parts that are named.
-const NAMED: usize = 5;
+/// Maximum number of unreachable components listed by name.
+const MAX_LISTED_COMPONENTS: usize = 5;
 
-/// How many do what.
-pub(super) fn fileservers(status: &Status) -> String {
-    let of = |health| status.fileservers.iter().filter(|server| server.health == health).count();
-    let mut line = format!("FILESERVERS {} online", of(Health::Online));
+/// Formats fileserver counts by health, followed by evacuations.
+pub(super) fn fileservers(status: &FleetStatus) -> String {
+    let count_of = |health| status.fileservers.iter().filter(|server| server.health == health).count();
+    let mut line = format!("FILESERVERS {} online", count_of(Health::Online));
     for health in [Health::Suspect, Health::Offline] {
-        if of(health) > 0 {
-            let _ = write!(line, "   {} {health}", of(health));
+        if count_of(health) > 0 {
+            let _ = write!(line, "   {} {health}", count_of(health));
         }
     }
     for drain in &status.drains {
-        let what = if drain.lost { "lost" } else { "evacuating" };
-        let _ = write!(line, "   {what} {} ({}", drain.name, drained(drain));
+        let activity = if drain.lost { "lost" } else { "evacuating" };
+        let _ = write!(line, "   {activity} {} ({}", drain.name, format_drain_progress(drain));
     }
     line
 }
 
-/// One that does not answer; none: it does.
-pub(super) fn away(server: &FileserverRow) -> Option<String> {
-    let counts = if server.counts { "still counts" } else { "does not count" };
-    let copies = counted(server.replicas.unsigned_abs(), "copy");
+/// Formats a fileserver that is not online. Returns `None` if it is online.
+pub(super) fn format_unreachable(server: &FileserverSummary) -> Option<String> {
+    let counts = if server.counts_for_replication { "still counts" } else { "does not count" };
+    let replicas = counted(server.replicas.unsigned_abs(), "copy");
     (server.health != Health::Online)
-        .then(|| format!("  {} is {}, {copies}, {counts}", server.name, server.health))
+        .then(|| format!("  {} is {}, {replicas}, {counts}", server.name, server.health))
 }
 
-/// Which controller answers, how many parts there are, and who is silent. Nothing where there is one of each, as on one
-/// machine, and all are heard.
-pub(super) fn parts(status: &Status, now: Millis) -> Vec<String> {
-    let of = |role| status.parts.iter().filter(|part| part.role == role).map(|_| 1).sum::<u64>();
+/// Formats the responding controller, component counts and unreachable components. Returns nothing
+/// if each role has at most one component and all are reachable.
+pub(super) fn components(status: &FleetStatus, now: Millis) -> Vec<String> {
+    let count_of = |role| status.components.iter().filter(|component| component.role == role).map(|_| 1).sum::<u64>();
     let roles = [Role::Controller, Role::Worker, Role::Router];
-    let silent: Vec<_> = status.parts.iter().filter(|part| part.silent).collect();
-    if silent.is_empty() && roles.iter().all(|role| of(*role) < 2) {
+    let unreachable: Vec<_> = status.components.iter().filter(|component| component.down).collect();
+    if unreachable.is_empty() && roles.iter().all(|role| count_of(*role) < 2) {
         return Vec::new();
     }
-    let answers = status.parts.iter().find(|part| part.answers).map(|part| format!("{} answers", part.name));
-    let counts = roles.iter().map(|role| counted(of(*role), role.as_str()));
-    let line = answers.into_iter().chain(counts).collect::<Vec<_>>().join("   ");
-    let mut lines = vec![cut(&format!("PARTS       {line}"), WIDTH)];
-    if !silent.is_empty() {
-        let told: Vec<_> = silent.into_iter().map(|part| unheard(part, now)).collect();
-        lines.push(wrapped(&format!("  silent: {}", listed(&told, NAMED)), WIDTH, "    "));
+    let responder = status.components.iter().find(|component| component.is_self).map(|component| format!("served by {}", component.name));
+    let counts = roles.iter().map(|role| counted(count_of(*role), role.as_str()));
+    let line = responder.into_iter().chain(counts).collect::<Vec<_>>().join("   ");
+    let mut lines = vec![truncate(&format!("COMPONENTS  {line}"), WIDTH)];
+    if !unreachable.is_empty() {
+        let descriptions: Vec<_> = unreachable.into_iter().map(|component| format_last_seen(component, now)).collect();
+        lines.push(wrap_text(&format!("  unreachable: {}", format_list(&descriptions, MAX_LISTED_COMPONENTS)), WIDTH, "    "));
     }
     lines
 }
 
-/// `worker w-2 for 12m00s`
-fn unheard(part: &PartRow, now: Millis) -> String {
+/// Formats an unreachable component, such as `worker w-2 for 12m00s`.
+fn format_last_seen(component: &ComponentStatus, now: Millis) -> String {
     let since =
-        part.seen_at.map_or_else(|| "since it was added".to_owned(), |at| format!("for {}", age(now - at)));
-    format!("{} {} {since}", part.role, part.name)
+        component.seen_at.map_or_else(|| "since it was added".to_owned(), |at| format!("for {}", format_duration(now - at)));
+    format!("{} {} {since}", component.role, component.name)
 }
 
-/// `61 %, ~40m)`, `1 process)`, `empty)`
-fn drained(drain: &DrainShown) -> String {
+/// Formats evacuation progress: `61 %, ~40m)`, `1 process)` or `empty)`.
+fn format_drain_progress(drain: &DrainSummary) -> String {
     if drain.left == 0 {
         return match drain.processes {
             0 => "empty)".to_owned(),
@@ -72,15 +72,16 @@ fn drained(drain: &DrainShown) -> String {
             more => format!("{more} processes)"),
         };
     }
-    let ahead = drain.seconds_left.map_or_else(String::new, |seconds| format!(", ~{}", age(seconds * 1_000)));
-    format!("{} %{ahead})", drain.percent)
+    let eta = drain.seconds_left.map_or_else(String::new, |seconds| format!(", ~{}", format_duration(seconds * 1_000)));
+    format!("{} %{eta})", drain.percent)
 }
 
-/// When one will be empty, with its band; none: nobody can tell, or it is.
-pub(super) fn emptied(drain: &DrainShown) -> Option<String> {
+/// Formats the estimated end of an evacuation. Returns `None` if there is no estimate or the
+/// fileserver is empty.
+pub(super) fn format_drain_eta(drain: &DrainSummary) -> Option<String> {
     let likely = drain.seconds_left.filter(|_| drain.left > 0)?;
-    let when = band(likely, drain.least_seconds_left, drain.most_seconds_left);
-    Some(format!("  {} is empty in {when}", drain.name))
+    let when = format_estimate(likely, drain.min_seconds_left, drain.max_seconds_left);
+    Some(format!("  {} will be empty in {when}", drain.name))
 }
 
 #[cfg(test)]
@@ -88,20 +89,20 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_drain_says_when_it_will_be_over_and_how_sure_that_is() {
-        let drain = DrainShown {
+    fn drain_shows_eta_with_range() {
+        let drain = DrainSummary {
             name: "fs-07".into(),
             percent: 61,
             left: 120,
             seconds_left: Some(2_400),
-            least_seconds_left: Some(1_500),
-            most_seconds_left: Some(6_000),
+            min_seconds_left: Some(1_500),
+            max_seconds_left: Some(6_000),
             processes: 0,
             lost: false,
         };
-        assert_eq!(drained(&drain), "61 %, ~40m00s)");
-        assert_eq!(emptied(&drain).as_deref(), Some("  fs-07 is empty in ~40m00s (25m00s to 1h40m)"));
-        assert_eq!(emptied(&DrainShown { seconds_left: None, ..drain.clone() }), None, "nothing went yet");
-        assert_eq!(emptied(&DrainShown { left: 0, ..drain }), None);
+        assert_eq!(format_drain_progress(&drain), "61 %, ~40m00s)");
+        assert_eq!(format_drain_eta(&drain).as_deref(), Some("  fs-07 will be empty in ~40m00s (25m00s to 1h40m)"));
+        assert_eq!(format_drain_eta(&DrainSummary { seconds_left: None, ..drain.clone() }), None, "no replica has moved yet");
+        assert_eq!(format_drain_eta(&DrainSummary { left: 0, ..drain }), None);
     }
 }

@@ -1,11 +1,10 @@
-//! Agents as child processes: started, watched, started again, and ended with their parent.
+//! Supervises agents as child processes.
 //!
-//! Each child holds one end of a pipe as its standard input and ends when the other end is gone: so
-//! it ends with its parent however that one dies. Children are process groups of their own: a
-//! Ctrl-C at the terminal reaches the parent alone, which then ends them in order.
+//! Each child exits when its stdin pipe closes, so it never outlives the parent. Each has its own
+//! process group, so Ctrl-C reaches only the parent, which then stops the children in order.
 
-use super::fleet::Member;
-use crate::config::Layers;
+use super::fleet::LocalFileserver;
+use crate::config::ConfigLayers;
 use crate::config::keys::KEYS;
 use crate::shutdown::Shutdown;
 use crate::telemetry::EVENT;
@@ -19,74 +18,76 @@ use tokio::process::{Child, ChildStdin, Command};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-/// Waits before a dead child is started again: doubled up to the longest.
-const FIRST_WAIT: Duration = Duration::from_secs(1);
-const LONGEST_WAIT: Duration = Duration::from_secs(30);
+/// Initial delay before restarting a child. It doubles up to the maximum.
+const INITIAL_RESTART_DELAY: Duration = Duration::from_secs(1);
+const MAX_RESTART_DELAY: Duration = Duration::from_secs(30);
 
-/// A child that lived this long was well: the next wait is short again.
-const WELL_AFTER: Duration = Duration::from_mins(1);
+/// Uptime after which the restart delay is reset.
+const BACKOFF_RESET_UPTIME: Duration = Duration::from_mins(1);
 
-/// How long a child has to end before it is killed: longer than an agent waits for its own work.
-const ENDS_WITHIN: Duration = Duration::from_millis(8_500);
+/// Time a child has to exit before it is killed. Longer than the agent's own shutdown timeout.
+const EXIT_TIMEOUT: Duration = Duration::from_millis(8_500);
 
-/// A running agent, and the end of the pipe that keeps it so: waiting for a child would close it.
-type Running = (Child, Option<ChildStdin>);
+/// A running agent and its stdin pipe. The pipe is held separately because waiting for the child
+/// would close it.
+type RunningAgent = (Child, Option<ChildStdin>);
 
-/// All agents of `trued up`.
+/// Supervisor for the agents of `trued up`.
 #[derive(Debug, Clone)]
-pub struct Children {
-    /// Where the program lies, asked at the start: of one that was replaced since, the system knows no path any more.
-    program: PathBuf,
-    members: Vec<Member>,
+pub struct AgentSupervisor {
+    /// Path of the executable, resolved at startup. It cannot be resolved after the binary has been
+    /// replaced.
+    executable: PathBuf,
+    members: Vec<LocalFileserver>,
     respawn: bool,
     capacity: i64,
-    strays: Vec<String>,
+    unknown_variables: Vec<String>,
     variables: Vec<(String, String)>,
     pids: Arc<Mutex<BTreeMap<String, u32>>>,
 }
 
-impl Children {
-    /// Agents to be started, each with so many bytes, and without these variables: their parent has said of them that
-    /// they do nothing, once for all.
+impl AgentSupervisor {
+    /// Prepares agents with `capacity` bytes each. `unknown_variables` are removed from their
+    /// environment, because the parent has already warned about them.
     ///
     /// # Errors
-    /// When the system does not say which program this is.
+    /// Fails if the path of the executable is unavailable.
     pub fn new(
-        members: Vec<Member>,
+        members: Vec<LocalFileserver>,
         respawn: bool,
         capacity: i64,
-        strays: Vec<String>,
+        unknown_variables: Vec<String>,
     ) -> anyhow::Result<Self> {
-        let program = std::env::current_exe().context("finding this program's own file")?;
+        let executable = std::env::current_exe().context("locating the trued executable")?;
         let (variables, pids) = (Vec::new(), Arc::default());
-        Ok(Self { program, members, respawn, capacity, strays, variables, pids })
+        Ok(Self { executable, members, respawn, capacity, unknown_variables, variables, pids })
     }
 
-    /// What their parent was told of agents, and of traces, holds for them. Its configuration file is not read by them: one that
-    /// is being edited would keep a dead agent from being started again.
+    /// Passes the parent's agent and telemetry settings to the children. They do not read the
+    /// configuration file, since a half-finished edit would prevent a restart.
     #[must_use]
-    pub fn configured(self, layers: &Layers) -> Self {
+    pub fn with_config(self, layers: &ConfigLayers) -> Self {
         Self { variables: variables(layers), ..self }
     }
 
-    /// Starts them all, each with a task that watches it.
+    /// Starts all agents, each with a supervising task.
     ///
     /// # Errors
-    /// When the program cannot be started at all.
+    /// Fails if an agent process cannot be spawned.
     pub fn start(&self, shutdown: &Shutdown) -> anyhow::Result<()> {
         for member in &self.members {
             let child = self.spawn(member)?;
             let (children, member, stop) = (self.clone(), member.clone(), shutdown.token());
-            shutdown.spawn_once(async move { children.watch(&member, child, &stop).await });
+            shutdown.spawn_once(async move { children.supervise(&member, child, &stop).await });
         }
         Ok(())
     }
 
-    /// A line for each, with what a person needs to find or kill it.
+    /// Returns one line per agent with its name, PID, URL and storage root.
     #[must_use]
-    pub fn lines(&self) -> Vec<String> {
+    pub fn status_lines(&self) -> Vec<String> {
         let pids = self.pids.lock().unwrap_or_else(PoisonError::into_inner);
-        let line = |member: &Member| {
+        let line = |member: &LocalFileserver| {
             let pid = pids.get(&member.name).map_or("-".to_owned(), ToString::to_string);
             format!(
                 "fileserver   {}  pid {pid}  http://127.0.0.1:{}  {}",
@@ -98,9 +99,9 @@ impl Children {
         self.members.iter().map(line).collect()
     }
 
-    fn spawn(&self, member: &Member) -> anyhow::Result<Running> {
-        let mut command = Command::new(&self.program);
-        for name in &self.strays {
+    fn spawn(&self, member: &LocalFileserver) -> anyhow::Result<RunningAgent> {
+        let mut command = Command::new(&self.executable);
+        for name in &self.unknown_variables {
             command.env_remove(name);
         }
         for (name, value) in &self.variables {
@@ -124,11 +125,11 @@ impl Children {
         Ok((child, pipe))
     }
 
-    fn arguments(&self, member: &Member) -> Vec<String> {
+    fn arguments(&self, member: &LocalFileserver) -> Vec<String> {
         vec![
             "agent".to_owned(),
             "--enrolment".to_owned(),
-            member.enrolment.display().to_string(),
+            member.credentials.display().to_string(),
             "--root".to_owned(),
             member.root.display().to_string(),
             "--listen".to_owned(),
@@ -138,62 +139,62 @@ impl Children {
         ]
     }
 
-    async fn watch(&self, member: &Member, running: Running, stop: &CancellationToken) {
+    async fn supervise(&self, member: &LocalFileserver, running: RunningAgent, stop: &CancellationToken) {
         let (mut child, mut pipe) = running;
-        let mut wait = FIRST_WAIT;
+        let mut delay = INITIAL_RESTART_DELAY;
         loop {
             let started = Instant::now();
-            let ended = tokio::select! {
-                ended = child.wait() => ended,
-                () = stop.cancelled() => return end(&mut child, pipe, &member.name).await,
+            let status = tokio::select! {
+                status = child.wait() => status,
+                () = stop.cancelled() => return terminate(&mut child, pipe, &member.name).await,
             };
-            let how = ended.map_or_else(|error| error.to_string(), describe);
+            let exit_description = status.map_or_else(|error| error.to_string(), describe_exit);
             self.pids.lock().unwrap_or_else(PoisonError::into_inner).remove(&member.name);
             if !self.respawn {
-                let by_hand = format!("trued {}", self.arguments(member).join(" "));
-                tracing::warn!(target: EVENT, "the agent of {} {how}; by hand: {by_hand}", member.name);
+                let manual_command = format!("trued {}", self.arguments(member).join(" "));
+                tracing::warn!(target: EVENT, "the agent of {} {exit_description}; restart it manually with: {manual_command}", member.name);
                 return;
             }
-            if started.elapsed() > WELL_AFTER {
-                wait = FIRST_WAIT;
+            if started.elapsed() > BACKOFF_RESET_UPTIME {
+                delay = INITIAL_RESTART_DELAY;
             }
-            tracing::warn!(target: EVENT, "the agent of {} {how}; it is started again in {wait:?}", member.name);
+            tracing::warn!(target: EVENT, "the agent of {} {exit_description}; restarting in {delay:?}", member.name);
             (child, pipe) = loop {
                 tokio::select! {
-                    () = tokio::time::sleep(wait) => {}
+                    () = tokio::time::sleep(delay) => {}
                     () = stop.cancelled() => return,
                 }
-                wait = (wait * 2).min(LONGEST_WAIT);
+                delay = (delay * 2).min(MAX_RESTART_DELAY);
                 match self.spawn(member) {
                     Ok(running) => break running,
-                    Err(error) => tracing::error!(target: EVENT, "{error:#}; next try in {wait:?}"),
+                    Err(error) => tracing::error!(target: EVENT, "{error:#}; retrying in {delay:?}"),
                 }
             };
         }
     }
 }
 
-/// Ends a child: its standard input is closed, and what does not end by that is killed.
-async fn end(child: &mut Child, pipe: Option<ChildStdin>, name: &str) {
+/// Stops a child by closing its stdin, and kills it if it does not exit in time.
+async fn terminate(child: &mut Child, pipe: Option<ChildStdin>, name: &str) {
     drop(pipe);
-    if tokio::time::timeout(ENDS_WITHIN, child.wait()).await.is_err() {
-        tracing::warn!("the agent of {name} did not end in time and is killed");
+    if tokio::time::timeout(EXIT_TIMEOUT, child.wait()).await.is_err() {
+        tracing::warn!("the agent of {name} did not exit in time; killing it");
         let _ = child.kill().await;
     }
 }
 
-/// What somebody set for agents, as variables of their environment.
-fn variables(layers: &Layers) -> Vec<(String, String)> {
-    let theirs = |name: &str| name.starts_with("agent.") || name.starts_with("telemetry.");
-    let set = KEYS.iter().map(|key| key.name).filter(|name| theirs(name) && !layers.is_default(name));
+/// Converts explicitly set agent and telemetry keys to environment variables.
+fn variables(layers: &ConfigLayers) -> Vec<(String, String)> {
+    let is_agent_key = |name: &str| name.starts_with("agent.") || name.starts_with("telemetry.");
+    let set = KEYS.iter().map(|key| key.name).filter(|name| is_agent_key(name) && !layers.is_default(name));
     set.map(|name| (format!("TRUED_{}", name.to_uppercase().replace('.', "__")), layers.text(name))).collect()
 }
 
-fn describe(status: ExitStatus) -> String {
+fn describe_exit(status: ExitStatus) -> String {
     use std::os::unix::process::ExitStatusExt as _;
     match (status.signal(), status.code()) {
-        (Some(signal), _) => format!("was ended by signal {signal}"),
-        (None, Some(code)) => format!("ended with exit code {code}"),
+        (Some(signal), _) => format!("was killed by signal {signal}"),
+        (None, Some(code)) => format!("exited with code {code}"),
         (None, None) => "ended".to_owned(),
     }
 }
@@ -204,20 +205,20 @@ mod tests {
     use std::os::unix::process::ExitStatusExt as _;
 
     #[test]
-    fn what_a_file_says_of_agents_reaches_them() {
+    fn passes_agent_settings_through_environment() {
         let directory = tempfile::tempdir().unwrap();
         let (file, none) = (directory.path().join("trued.toml"), directory.path().join("none"));
         std::fs::write(&file, "[agent]\npush_packs = 7\n[worker]\nconcurrency = 3\n").unwrap();
-        let ours = Layers::load(&none, Some(&file), std::iter::empty()).unwrap();
-        let told = variables(&ours);
-        assert_eq!(told.len(), 1, "{told:?}");
-        let theirs = Layers::load(&none, None, told.into_iter()).unwrap();
-        assert_eq!(theirs.text("agent.push_packs"), "7");
+        let parent = ConfigLayers::load(&none, Some(&file), std::iter::empty()).unwrap();
+        let environment = variables(&parent);
+        assert_eq!(environment.len(), 1, "{environment:?}");
+        let child = ConfigLayers::load(&none, None, environment.into_iter()).unwrap();
+        assert_eq!(child.text("agent.push_packs"), "7");
     }
 
     #[test]
-    fn how_a_child_ended_is_said_in_words() {
-        assert_eq!(describe(ExitStatus::from_raw(9)), "was ended by signal 9");
-        assert_eq!(describe(ExitStatus::from_raw(2 << 8)), "ended with exit code 2");
+    fn describes_exit_status() {
+        assert_eq!(describe_exit(ExitStatus::from_raw(9)), "was killed by signal 9");
+        assert_eq!(describe_exit(ExitStatus::from_raw(2 << 8)), "exited with code 2");
     }
 }

@@ -1,37 +1,37 @@
-//! The data directory of `trued up`: its format, its one owner, and where things are in it.
+//! The data directory of `trued up`: format version, locking and layout.
 //!
 //! ```text
-//! DIR/version            format of the directory
-//! DIR/lock               held by the `trued up` that runs on it
-//! DIR/up.json            address of the API, while one runs
-//! DIR/ports.json         port of each agent, kept over restarts
-//! DIR/shipped.json       how goals and repairs were shipped last
-//! DIR/trued.db           the database, unless another is named
-//! DIR/keys/NAME.json     enrolments of all parts
-//! DIR/fileservers/NAME/  roots of agents
+//! DIR/version            format version
+//! DIR/lock               held by the running `trued up`
+//! DIR/up.json            API URL, while running
+//! DIR/ports.json         port of each agent, reused across restarts
+//! DIR/shipped.json       digests of the last built-in goals and repairs
+//! DIR/trued.db           the database, unless another is configured
+//! DIR/keys/NAME.json     credentials of each component
+//! DIR/fileservers/NAME/  storage root of each agent
 //! ```
 
 use super::super::client::UpFile;
-use super::super::failure::{Exit, Failure};
-use crate::agent::lock_alone;
-use crate::model::amount::show_size;
+use super::super::failure::{Exit, CliError};
+use crate::agent::lock_exclusive;
+use crate::model::humanize::format_size;
 use anyhow::Context as _;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};
 
-/// Format of the directory that this version writes.
-const FORMAT: u32 = 1;
+/// Directory format version that this binary writes.
+const FORMAT_VERSION: u32 = 1;
 
-/// What a new directory's disk must have free: the database with its log, and what the agents keep free for locks and
-/// journals. On a fuller one a fleet would be begun and never be ready.
-const LEAST_FREE: u64 = 16 * 1024 * 1024;
+/// Free bytes required for a new fleet: the database, its log and the agents' reserve for locks and
+/// journals. With less, the fleet would never become ready.
+const MIN_FREE_BYTES: u64 = 16 * 1024 * 1024;
 
-/// What may lie in a directory without a version: what a start left that was broken off, what a person laid there
-/// before the first one (a database from a backup, disks mounted as roots, goals, a configuration), and what a file
-/// system has of its own.
-const OURS: [&str; 14] = [
+/// Entries allowed in a directory without a version file: leftovers of an interrupted start, files
+/// provided in advance (a restored database, mounted disks, goals, configuration) and file system
+/// entries.
+const ALLOWED_ENTRIES: [&str; 14] = [
     "lock",
     "version.next",
     "keys",
@@ -48,7 +48,7 @@ const OURS: [&str; 14] = [
     "lost+found",
 ];
 
-/// A data directory that is ours as long as this is kept.
+/// A data directory that stays locked while this value exists.
 #[derive(Debug)]
 pub struct DataDirectory {
     path: PathBuf,
@@ -56,16 +56,16 @@ pub struct DataDirectory {
 }
 
 impl DataDirectory {
-    /// Makes or takes a directory.
+    /// Creates or opens a data directory and locks it.
     ///
     /// # Errors
-    /// When it is of a newer version, another `trued up` has it, or it cannot be written.
-    pub fn take(path: &Path) -> anyhow::Result<Self> {
+    /// Fails if it has a newer format, is locked by another `trued up` or is not writable.
+    pub fn acquire(path: &Path) -> anyhow::Result<Self> {
         check_format(path)?;
-        check_room(path)?;
-        let named = path;
-        fs::create_dir_all(path).map_err(unfit(named))?;
-        let path = fs::canonicalize(path).map_err(unfit(named))?;
+        check_free_space(path)?;
+        let original_path = path;
+        fs::create_dir_all(path).map_err(directory_error(original_path))?;
+        let path = fs::canonicalize(path).map_err(directory_error(original_path))?;
         if !path.join("version").exists() {
             check_empty(&path)?;
         }
@@ -75,216 +75,216 @@ impl DataDirectory {
             .truncate(false)
             .write(true)
             .open(&lock_path)
-            .map_err(unfit(named))?;
-        if !lock_alone(&lock).with_context(|| format!("locking {}", lock_path.display()))? {
-            return Err(Failure::usage(format!("another `trued up` runs on {}", path.display()))
-                .hint("stop that one, or give another directory with --data")
+            .map_err(directory_error(original_path))?;
+        if !lock_exclusive(&lock).with_context(|| format!("locking {}", lock_path.display()))? {
+            return Err(CliError::usage(format!("another `trued up` is running in {}", path.display()))
+                .hint("stop it, or choose another directory with --data")
                 .into());
         }
-        // Again, now that nobody else writes it.
+        // Check again while holding the lock.
         check_format(&path)?;
         let version = path.join("version");
         if !version.exists() {
-            write_whole(&version, &format!("{FORMAT}\n"))?;
+            write_atomically(&version, &format!("{FORMAT_VERSION}\n"))?;
         }
         let keys = path.join("keys");
         fs::create_dir_all(&keys)
             .and_then(|()| fs::set_permissions(&keys, Permissions::from_mode(0o700)))
-            .with_context(|| format!("making {}", keys.display()))?;
-        let taken = Self { path, _lock: lock };
-        // One that was killed has left its address, and this one is not there yet.
-        taken.withdraw();
-        Ok(taken)
+            .with_context(|| format!("creating {}", keys.display()))?;
+        let directory = Self { path, _lock: lock };
+        // Remove the URL left by a killed process, since this one is not listening yet.
+        directory.remove_up_file();
+        Ok(directory)
     }
 
-    /// Where it is, absolute.
+    /// Absolute path of the directory.
     #[must_use]
     pub fn path(&self) -> &Path {
         &self.path
     }
 
-    /// The enrolment of a part.
+    /// Path of a component's credentials file.
     #[must_use]
-    pub fn key(&self, name: &str) -> PathBuf {
+    pub fn credentials_path(&self, name: &str) -> PathBuf {
         self.path.join("keys").join(format!("{name}.json"))
     }
 
-    /// The root of a fileserver.
+    /// Path of a fileserver's storage root.
     #[must_use]
     pub fn root(&self, name: &str) -> PathBuf {
         self.path.join("fileservers").join(name)
     }
 
-    /// The ports of agents.
+    /// Path of the file that records the agents' ports.
     #[must_use]
-    pub fn ports(&self) -> PathBuf {
+    pub fn ports_path(&self) -> PathBuf {
         self.path.join("ports.json")
     }
 
-    /// Tells commands where the API is.
+    /// Writes `up.json`, so that commands can find the API.
     ///
     /// # Errors
-    /// When the file cannot be written.
-    pub fn announce(&self, up: &UpFile) -> anyhow::Result<()> {
-        write_whole(&UpFile::path(&self.path), &serde_json::to_string_pretty(up)?)
+    /// Fails if the file cannot be written.
+    pub fn write_up_file(&self, up: &UpFile) -> anyhow::Result<()> {
+        write_atomically(&UpFile::path(&self.path), &serde_json::to_string_pretty(up)?)
     }
 
-    /// Says that nothing runs any more.
-    pub fn withdraw(&self) {
+    /// Removes `up.json`.
+    pub fn remove_up_file(&self) {
         let _ = fs::remove_file(UpFile::path(&self.path));
     }
 }
 
-/// Why a path that was named will not do. A disk without room is another's trouble, and not the name's.
-fn unfit(path: &Path) -> impl Fn(io::Error) -> Failure {
+/// Maps an I/O error on the data directory to a command error. A full disk is not a usage error.
+fn directory_error(path: &Path) -> impl Fn(io::Error) -> CliError {
     move |error| {
         let full = matches!(error.kind(), io::ErrorKind::StorageFull | io::ErrorKind::QuotaExceeded);
         let why = match error.kind() {
             io::ErrorKind::AlreadyExists => "it is a file".to_owned(),
-            io::ErrorKind::NotADirectory => "it lies below a file".to_owned(),
+            io::ErrorKind::NotADirectory => "its parent is a file".to_owned(),
             _ => error.to_string(),
         };
         let exit = if full { Exit::Failed } else { Exit::Usage };
-        Failure::new(exit, format!("{} cannot be the data directory: {why}", path.display()))
-            .hint("--data names a directory that can be made and written")
+        CliError::new(exit, format!("cannot use {} as the data directory: {why}", path.display()))
+            .hint("pass --data a directory that can be created and written")
     }
 }
 
-/// A directory that holds something else is not begun in: `--data /home` is a slip.
+/// Rejects a directory with unrelated files, to catch mistakes such as `--data /home`.
 fn check_empty(path: &Path) -> anyhow::Result<()> {
-    for entry in fs::read_dir(path).map_err(unfit(path))? {
-        let name = entry.map_err(unfit(path))?.file_name();
-        if !OURS.iter().any(|ours| name == *ours) {
+    for entry in fs::read_dir(path).map_err(directory_error(path))? {
+        let name = entry.map_err(directory_error(path))?.file_name();
+        if !ALLOWED_ENTRIES.iter().any(|allowed| name == *allowed) {
             let name = name.to_string_lossy();
-            let said = format!("{} holds no fleet, but other files, as {name}", path.display());
-            return Err(Failure::usage(said).hint("--data names a new or an empty directory").into());
+            let message = format!("{} is not a data directory and contains other files, such as {name}", path.display());
+            return Err(CliError::usage(message).hint("pass --data a new or empty directory").into());
         }
     }
     Ok(())
 }
 
-/// Before anything is made: a new fleet on a full disk is refused. One that is there is started, since a person may
-/// look at it and make room.
-fn check_room(path: &Path) -> anyhow::Result<()> {
+/// Rejects a new fleet on a full disk before creating anything. An existing fleet still starts, so
+/// that an operator can inspect it and free space.
+fn check_free_space(path: &Path) -> anyhow::Result<()> {
     if path.join("version").exists() {
         return Ok(());
     }
-    let absolute = std::path::absolute(path).map_err(unfit(path))?;
-    let Some(there) = absolute.ancestors().find(|one| one.exists()) else { return Ok(()) };
-    let Ok(stat) = rustix::fs::statvfs(there) else { return Ok(()) };
+    let absolute = std::path::absolute(path).map_err(directory_error(path))?;
+    let Some(existing) = absolute.ancestors().find(|ancestor| ancestor.exists()) else { return Ok(()) };
+    let Ok(stat) = rustix::fs::statvfs(existing) else { return Ok(()) };
     let free = stat.f_bavail.saturating_mul(stat.f_frsize);
-    // What counts no blocks, as /proc, is no disk.
-    if free >= LEAST_FREE || stat.f_blocks == 0 {
+    // Skip file systems without blocks, such as /proc.
+    if free >= MIN_FREE_BYTES || stat.f_blocks == 0 {
         return Ok(());
     }
-    let [needed, free] = [LEAST_FREE, free].map(|bytes| show_size(i64::try_from(bytes).unwrap_or(i64::MAX)));
-    let said = format!(
-        "{} cannot be the data directory: its disk has {free} free, a new fleet needs {needed}",
+    let [needed, free] = [MIN_FREE_BYTES, free].map(|bytes| format_size(i64::try_from(bytes).unwrap_or(i64::MAX)));
+    let message = format!(
+        "cannot use {} as the data directory: its disk has {free} free, but a new fleet needs {needed}",
         path.display()
     );
-    Err(Failure::new(Exit::Failed, said).hint("make room, or give another directory with --data").into())
+    Err(CliError::new(Exit::Failed, message).hint("free some space, or choose another directory with --data").into())
 }
 
 fn check_format(path: &Path) -> anyhow::Result<()> {
     let Ok(text) = fs::read_to_string(path.join("version")) else { return Ok(()) };
     match text.trim().parse::<u32>() {
-        Ok(found) if found <= FORMAT => Ok(()),
-        Ok(found) => Err(Failure::usage(format!(
-            "{} is of format {found}, made by a newer trued; this one knows up to {FORMAT}",
+        Ok(found) if found <= FORMAT_VERSION => Ok(()),
+        Ok(found) => Err(CliError::usage(format!(
+            "{} has format {found}, created by a newer trued; this one supports up to {FORMAT_VERSION}",
             path.display()
         ))
         .into()),
         Err(_) => {
-            Err(Failure::usage(format!("{}: {text:?} is not a version", path.join("version").display()))
+            Err(CliError::usage(format!("{}: {text:?} is not a valid version", path.join("version").display()))
                 .into())
         }
     }
 }
 
-/// Writes a file whole or not at all.
+/// Writes a file atomically.
 ///
 /// # Errors
-/// When it cannot be written.
-pub fn write_whole(path: &Path, text: &str) -> anyhow::Result<()> {
-    let next = path.with_extension("next");
-    fs::write(&next, text)
-        .and_then(|()| File::open(&next)?.sync_all())
-        .and_then(|()| fs::rename(&next, path))
+/// Fails if the file cannot be written.
+pub fn write_atomically(path: &Path, text: &str) -> anyhow::Result<()> {
+    let temporary = path.with_extension("next");
+    fs::write(&temporary, text)
+        .and_then(|()| File::open(&temporary)?.sync_all())
+        .and_then(|()| fs::rename(&temporary, path))
         .with_context(|| format!("writing {}", path.display()))
 }
 
 #[cfg(test)]
 mod tests {
-    use super::super::super::failure::exit_of;
+    use super::super::super::failure::exit_code_of;
     use super::*;
 
     #[test]
-    fn a_directory_of_a_newer_version_is_left_alone() {
+    fn rejects_newer_format_without_changes() {
         let directory = tempfile::tempdir().unwrap();
         fs::write(directory.path().join("version"), "2\n").unwrap();
-        let error = DataDirectory::take(directory.path()).unwrap_err();
-        assert_eq!(exit_of(&error), Exit::Usage);
-        assert!(error.to_string().contains("made by a newer trued"), "{error}");
+        let error = DataDirectory::acquire(directory.path()).unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Usage);
+        assert!(error.to_string().contains("created by a newer trued"), "{error}");
         assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 1);
     }
 
     #[test]
-    fn a_path_that_can_be_no_data_directory_is_wrong_usage() {
+    fn unusable_path_is_a_usage_error() {
         let directory = tempfile::tempdir().unwrap();
         let file = directory.path().join("file");
         fs::write(&file, "mine").unwrap();
-        // Nobody makes a directory in /proc, not even root.
+        // Even root cannot create a directory in /proc.
         for (path, why) in [
             (file.clone(), "it is a file"),
-            (file.join("data"), "it lies below a file"),
+            (file.join("data"), "its parent is a file"),
             ("/proc/trued".into(), ""),
         ] {
-            let error = DataDirectory::take(&path).unwrap_err();
-            assert_eq!(exit_of(&error), Exit::Usage, "{error}");
-            let said = format!("{} cannot be the data directory: {why}", path.display());
-            assert!(error.to_string().starts_with(&said), "{error}");
+            let error = DataDirectory::acquire(&path).unwrap_err();
+            assert_eq!(exit_code_of(&error), Exit::Usage, "{error}");
+            let message = format!("cannot use {} as the data directory: {why}", path.display());
+            assert!(error.to_string().starts_with(&message), "{error}");
         }
         assert_eq!(fs::read_to_string(&file).unwrap(), "mine");
-        let full = unfit(Path::new("/data"))(io::ErrorKind::StorageFull.into());
+        let full = directory_error(Path::new("/data"))(io::ErrorKind::StorageFull.into());
         assert_eq!(full.exit, Exit::Failed);
     }
 
     #[test]
-    fn only_one_may_run_on_a_directory_and_the_next_may_when_it_is_gone() {
+    fn lock_is_exclusive_until_dropped() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("new/data");
-        let first = DataDirectory::take(&path).unwrap();
-        let error = DataDirectory::take(&path).unwrap_err();
-        assert_eq!(exit_of(&error), Exit::Usage);
-        assert!(error.to_string().starts_with("another `trued up` runs on "), "{error}");
-        first.announce(&UpFile { url: "http://127.0.0.1:1".to_owned(), pid: 1 }).unwrap();
+        let first = DataDirectory::acquire(&path).unwrap();
+        let error = DataDirectory::acquire(&path).unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Usage);
+        assert!(error.to_string().starts_with("another `trued up` is running in "), "{error}");
+        first.write_up_file(&UpFile { url: "http://127.0.0.1:1".to_owned(), pid: 1 }).unwrap();
         drop(first);
-        let next = DataDirectory::take(&path).unwrap();
-        assert!(!UpFile::path(next.path()).exists(), "nobody answers there yet");
+        let next = DataDirectory::acquire(&path).unwrap();
+        assert!(!UpFile::path(next.path()).exists(), "the stale URL must be removed");
     }
 
     #[test]
-    fn a_start_that_ended_before_the_version_was_written_is_gone_on_with() {
+    fn resumes_start_interrupted_before_version_file() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path();
-        drop(DataDirectory::take(path).unwrap());
-        // Killed, or out of room, between the text and its name.
+        drop(DataDirectory::acquire(path).unwrap());
+        // Simulate a crash or full disk between the write and the rename.
         fs::rename(path.join("version"), path.join("version").with_extension("next")).unwrap();
-        DataDirectory::take(path).unwrap();
+        DataDirectory::acquire(path).unwrap();
         assert!(path.join("version").exists());
     }
 
     #[test]
-    fn a_directory_with_other_files_is_not_begun_in() {
+    fn rejects_directory_with_unrelated_files() {
         let directory = tempfile::tempdir().unwrap();
         fs::create_dir(directory.path().join("goals")).unwrap();
         fs::create_dir(directory.path().join("fileservers")).unwrap();
         fs::write(directory.path().join("thesis.tex"), "mine").unwrap();
-        let error = DataDirectory::take(directory.path()).unwrap_err();
-        assert_eq!(exit_of(&error), Exit::Usage);
-        assert!(error.to_string().ends_with("holds no fleet, but other files, as thesis.tex"), "{error}");
-        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3, "nothing was laid beside them");
+        let error = DataDirectory::acquire(directory.path()).unwrap_err();
+        assert_eq!(exit_code_of(&error), Exit::Usage);
+        assert!(error.to_string().ends_with("contains other files, such as thesis.tex"), "{error}");
+        assert_eq!(fs::read_dir(directory.path()).unwrap().count(), 3, "no files may be added");
         fs::remove_file(directory.path().join("thesis.tex")).unwrap();
-        DataDirectory::take(directory.path()).unwrap();
+        DataDirectory::acquire(directory.path()).unwrap();
     }
 }

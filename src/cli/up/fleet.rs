@@ -1,161 +1,162 @@
-//! The fleet of `trued up`: keys, ports and rows of its parts, made once and found again.
+//! Creates or reloads the credentials, ports and database rows of the `trued up` fleet.
 
-use super::super::enrolment;
-use super::directory::{DataDirectory, write_whole};
-use crate::database::fleet::Fleet;
-use crate::database::{Database, fileservers, parts};
-use crate::model::grant::{Enrolment, Part, Role};
+use super::super::credentials;
+use super::directory::{DataDirectory, write_atomically};
+use crate::database::fleet::FleetIdentity;
+use crate::database::{Database, fileservers, components};
+use crate::model::grant::{Credentials, Component, Role};
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};
 use std::path::PathBuf;
 
-/// The router's name, and that of its port.
+/// Name of the router, and its key in the ports file.
 const ROUTER: &str = "router";
 
-/// One fileserver of this machine.
+/// A local fileserver.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Member {
-    /// Its name.
+pub struct LocalFileserver {
+    /// Fileserver name.
     pub name: String,
-    /// Its enrolment file.
-    pub enrolment: PathBuf,
-    /// Its root.
+    /// Path of the agent's credentials file.
+    pub credentials: PathBuf,
+    /// Storage root.
     pub root: PathBuf,
-    /// Its agent's port on loopback.
+    /// The agent's loopback port.
     pub port: u16,
 }
 
-/// All parts.
+/// All components of the local fleet.
 #[derive(Debug)]
-pub struct Members {
-    /// The controller.
-    pub controller: Enrolment,
-    /// The worker.
-    pub worker: Enrolment,
-    /// The router.
-    pub router: Enrolment,
-    /// Its port on loopback.
+pub struct LocalFleet {
+    /// The controller's credentials.
+    pub controller: Credentials,
+    /// The worker's credentials.
+    pub worker: Credentials,
+    /// The router's credentials.
+    pub router: Credentials,
+    /// The router's loopback port.
     pub router_port: u16,
     /// The fileservers.
-    pub agents: Vec<Member>,
+    pub agents: Vec<LocalFileserver>,
 }
 
-/// Makes what is missing, finds what is there; more fileservers than asked for are kept if they were made before.
-/// `taken`: the port that the router has already, by a flag or the configuration.
+/// Creates missing components and loads existing ones. Existing fileservers beyond `count` are
+/// kept. `bound_port` is the router port from a flag or the configuration.
 ///
 /// # Errors
-/// When a key, row or file cannot be made, or keys are of another fleet.
+/// Fails if a key, row or file cannot be created, or if the keys belong to another fleet.
 pub async fn prepare(
     db: &Database,
-    fleet: &Fleet,
+    fleet: &FleetIdentity,
     data: &DataDirectory,
     count: u16,
-    taken: Option<u16>,
-) -> anyhow::Result<Members> {
-    let mut agents: Vec<Enrolment> = Vec::new();
+    bound_port: Option<u16>,
+) -> anyhow::Result<LocalFleet> {
+    let mut agents: Vec<Credentials> = Vec::new();
     for number in 1.. {
         let name = format!("fs-{number}");
-        if number > u32::from(count) && !data.key(&name).exists() {
+        if number > u32::from(count) && !data.credentials_path(&name).exists() {
             break;
         }
-        let mut agent = part(data, fleet, &name, Role::Agent)?;
+        let mut agent = component(data, fleet, &name, Role::Agent)?;
         agent.checksum_key = Some(fleet.checksum_key.clone());
         agents.push(agent);
     }
-    let mut controller = part(data, fleet, &standing(db, "controller").await?, Role::Controller)?;
-    let mut worker = part(data, fleet, &standing(db, "worker").await?, Role::Worker)?;
-    parts::add(db, &controller.part).await?;
-    let mut router = part(data, fleet, &standing(db, ROUTER).await?, Role::Router)?;
-    parts::add(db, &worker.part).await?;
-    parts::add(db, &router.part).await?;
-    let (members, router_port) = place(db, data, &agents, taken).await?;
-    // All are known now: each is told of all.
-    let known = parts::list(db).await?;
-    for one in agents.iter_mut().chain([&mut controller, &mut worker, &mut router]) {
-        tell(data, one, &known)?;
+    let mut controller = component(data, fleet, &first_unrevoked_name(db, "controller").await?, Role::Controller)?;
+    let mut worker = component(data, fleet, &first_unrevoked_name(db, "worker").await?, Role::Worker)?;
+    components::add(db, &controller.component).await?;
+    let mut router = component(data, fleet, &first_unrevoked_name(db, ROUTER).await?, Role::Router)?;
+    components::add(db, &worker.component).await?;
+    components::add(db, &router.component).await?;
+    let (members, router_port) = assign_ports(db, data, &agents, bound_port).await?;
+    // All components now exist, so give each the full list of trusted keys.
+    let known = components::list(db).await?;
+    for component in agents.iter_mut().chain([&mut controller, &mut worker, &mut router]) {
+        update_trusted_keys(data, component, &known)?;
     }
-    Ok(Members { controller, worker, router, router_port, agents: members })
+    Ok(LocalFleet { controller, worker, router, router_port, agents: members })
 }
 
-/// The first of `first`, `first-2`, … that was not withdrawn: the name of one that was is not given again.
-async fn standing(db: &Database, first: &str) -> anyhow::Result<String> {
+/// Returns the first of `first`, `first-2`, … that is not revoked. Revoked names are never reused.
+async fn first_unrevoked_name(db: &Database, first: &str) -> anyhow::Result<String> {
     let (mut name, mut number) = (first.to_owned(), 1);
-    while parts::is_withdrawn(db, &name).await? {
+    while components::is_revoked(db, &name).await? {
         number += 1;
         name = format!("{first}-{number}");
     }
     Ok(name)
 }
 
-fn tell(data: &DataDirectory, one: &mut Enrolment, known: &[Part]) -> anyhow::Result<()> {
-    if one.parts != known {
-        one.parts = known.to_vec();
-        enrolment::write(&data.key(&one.part.id), one)?;
+fn update_trusted_keys(data: &DataDirectory, component: &mut Credentials, known: &[Component]) -> anyhow::Result<()> {
+    if component.components != known {
+        component.components = known.to_vec();
+        credentials::write(&data.credentials_path(&component.component.id), component)?;
     }
     Ok(())
 }
 
-fn part(data: &DataDirectory, fleet: &Fleet, name: &str, role: Role) -> anyhow::Result<Enrolment> {
-    let path = data.key(name);
+fn component(data: &DataDirectory, fleet: &FleetIdentity, name: &str, role: Role) -> anyhow::Result<Credentials> {
+    let path = data.credentials_path(name);
     if path.exists() {
-        let found = enrolment::read(&path, role)?;
-        enrolment::belongs(&path, &found, fleet)?;
+        let found = credentials::read(&path, role)?;
+        credentials::check_fleet(&path, &found, fleet)?;
         return Ok(found);
     }
-    let (part, secret) = enrolment::new_part(name, role)?;
-    let new = enrolment::enrolment(fleet.fleet_id.clone(), part, secret, Vec::new(), None);
-    // Before anybody hears of the key: it must not be lost once it is known.
-    enrolment::write(&path, &new)?;
+    let (component, secret) = credentials::new_component(name, role)?;
+    let new = credentials::assemble(fleet.fleet_id.clone(), component, secret, Vec::new(), None);
+    // Save the key before registering it, so that a registered key cannot be lost.
+    credentials::write(&path, &new)?;
     Ok(new)
 }
 
-/// Gives each agent a port, the same as before where it is free, and its row; and the router one.
-async fn place(
+/// Assigns ports to the agents and the router, reusing previous ports if they are free, and
+/// registers the fileservers.
+async fn assign_ports(
     db: &Database,
     data: &DataDirectory,
-    agents: &[Enrolment],
-    taken: Option<u16>,
-) -> anyhow::Result<(Vec<Member>, u16)> {
-    let remembered: BTreeMap<String, u16> = std::fs::read_to_string(data.ports())
+    agents: &[Credentials],
+    bound_port: Option<u16>,
+) -> anyhow::Result<(Vec<LocalFileserver>, u16)> {
+    let saved_ports: BTreeMap<String, u16> = std::fs::read_to_string(data.ports_path())
         .ok()
         .and_then(|text| serde_json::from_str(&text).ok())
         .unwrap_or_default();
     let mut members = Vec::new();
-    // Held until all have one, so that no two get the same.
-    let mut held = Vec::new();
+    // Keep the sockets open until all ports are assigned, to avoid duplicates.
+    let mut listeners = Vec::new();
     for (agent, number) in agents.iter().zip(1..) {
-        let name = &agent.part.name;
-        let listener = free(remembered.get(name).copied().unwrap_or(0))?;
+        let name = &agent.component.name;
+        let listener = bind_free_port(saved_ports.get(name).copied().unwrap_or(0))?;
         let port = listener.local_addr()?.port();
-        held.push(listener);
+        listeners.push(listener);
         let url = format!("http://127.0.0.1:{port}");
-        let id = fileservers::add(db, name, &format!("rack-{number}"), &url, &agent.part).await?;
+        let id = fileservers::add(db, name, &format!("rack-{number}"), &url, &agent.component).await?;
         fileservers::set_url(db, id, &url).await?;
         let root = data.root(name);
-        members.push(Member { name: name.clone(), enrolment: data.key(name), root, port });
+        members.push(LocalFileserver { name: name.clone(), credentials: data.credentials_path(name), root, port });
     }
-    // A port that is given for one start leaves the one of all others as it is.
-    let before = remembered.get(ROUTER).copied();
-    let router = match taken {
+    // A port given for one start does not replace the saved port.
+    let before = saved_ports.get(ROUTER).copied();
+    let router = match bound_port {
         Some(port) => before.unwrap_or(port),
-        None => free(before.unwrap_or(0))?.local_addr()?.port(),
+        None => bind_free_port(before.unwrap_or(0))?.local_addr()?.port(),
     };
-    let agents = members.iter().map(|one| (one.name.as_str(), one.port));
+    let agents = members.iter().map(|member| (member.name.as_str(), member.port));
     let ports: BTreeMap<_, _> = agents.chain([(ROUTER, router)]).collect();
-    write_whole(&data.ports(), &serde_json::to_string_pretty(&ports)?)?;
+    write_atomically(&data.ports_path(), &serde_json::to_string_pretty(&ports)?)?;
     Ok((members, router))
 }
 
-/// That port if nobody has it. Another is from below those that the kernel gives to connections: one of these would have
-/// an agent's while that starts again.
-fn free(port: u16) -> anyhow::Result<TcpListener> {
-    let take = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
-    if let (1.., Ok(listener)) = (port, take(port)) {
+/// Binds `port` if it is free, or else a port below the ephemeral range. An outgoing connection
+/// could take an ephemeral port while an agent restarts.
+fn bind_free_port(port: u16) -> anyhow::Result<TcpListener> {
+    let bind = |port| TcpListener::bind((Ipv4Addr::LOCALHOST, port));
+    if let (1.., Ok(listener)) = (port, bind(port)) {
         return Ok(listener);
     }
-    let tried = (0..100).find_map(|_| take(rand::random_range(10_000..20_000)).ok());
-    tried.map_or_else(|| take(0), Ok).context("finding a free port for an agent")
+    let candidate = (0..100).find_map(|_| bind(rand::random_range(10_000..20_000)).ok());
+    candidate.map_or_else(|| bind(0), Ok).context("finding a free port for an agent")
 }
 
 #[cfg(test)]
@@ -163,18 +164,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_port_is_kept_while_it_is_free_and_another_is_none_of_those_for_connections() {
+    fn reuses_free_port_and_avoids_ephemeral_range() {
         let port = |listener: &TcpListener| listener.local_addr().unwrap().port();
-        let first = free(0).unwrap();
+        let first = bind_free_port(0).unwrap();
         assert!((10_000..20_000).contains(&port(&first)));
-        let other = free(port(&first)).unwrap();
+        let other = bind_free_port(port(&first)).unwrap();
         assert_ne!(port(&other), port(&first));
         let known = port(&first);
         drop(first);
-        // A process that another test starts just then has the listener too, until its program is loaded.
+        // A process forked by another test holds the socket until it calls exec.
         let deadline = std::time::Instant::now() + std::time::Duration::from_secs(30);
-        while port(&free(known).unwrap()) != known {
-            assert!(std::time::Instant::now() < deadline, "{known} is free, and is not taken again");
+        while port(&bind_free_port(known).unwrap()) != known {
+            assert!(std::time::Instant::now() < deadline, "port {known} is free but was not reused");
             std::thread::yield_now();
         }
     }

@@ -1,10 +1,10 @@
 //! Keys by their names, and by names that are nearly theirs.
 
-use super::{KEYS, Key};
+use super::{KEYS, ConfigKey};
 
 /// The key of this name.
 #[must_use]
-pub fn find(name: &str) -> Option<&'static Key> {
+pub fn find(name: &str) -> Option<&'static ConfigKey> {
     KEYS.iter().find(|key| key.name == name)
 }
 

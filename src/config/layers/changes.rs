@@ -1,42 +1,43 @@
-//! What differs between two readings of the configuration.
+//! Compares two loads of the configuration.
 
-use super::{Layers, Origin};
+use super::{ConfigLayers, ConfigOrigin};
 use crate::config::keys::KEYS;
 use std::collections::{BTreeMap, BTreeSet};
 
-impl Layers {
-    /// This reading with the flags of an earlier one over it: they hold as long as the process.
+impl ConfigLayers {
+    /// Applies the flags of an earlier load, which stay in effect for the life of the process.
     #[must_use]
     pub fn with_flags_of(mut self, earlier: &Self) -> Self {
-        let flags = earlier.values.iter().filter(|(_, (_, origin))| matches!(origin, Origin::Flag(_)));
+        let flags = earlier.values.iter().filter(|(_, (_, origin))| matches!(origin, ConfigOrigin::Flag(_)));
         self.values.extend(flags.map(|(key, value)| (*key, value.clone())));
         self
     }
 
-    /// The names of all that has another value in a later reading. Names alone: values may be secret.
+    /// Returns the keys whose values differ in a later load. Values are omitted because they may be
+    /// secret.
     #[must_use]
-    pub fn changed(&self, later: &Self) -> Vec<String> {
-        let (before, now) = (self.all(), later.all());
+    pub fn changed_keys(&self, later: &Self) -> Vec<String> {
+        let (before, now) = (self.all_values(), later.all_values());
         let names: BTreeSet<&String> = before.keys().chain(now.keys()).collect();
         names.into_iter().filter(|name| before.get(*name) != now.get(*name)).cloned().collect()
     }
 
-    /// Every value by its full name.
-    fn all(&self) -> BTreeMap<String, String> {
-        let mut all: BTreeMap<_, _> =
+    /// Returns every value, keyed by its full name.
+    fn all_values(&self) -> BTreeMap<String, String> {
+        let mut all_values: BTreeMap<_, _> =
             KEYS.iter().map(|key| (key.name.to_owned(), self.text(key.name))).collect();
-        all.extend(
+        all_values.extend(
             self.databases.iter().map(|(name, (url, _))| (format!("databases.{name}.url"), url.clone())),
         );
         for ((goal, name), (value, _)) in &self.goals {
-            all.insert(format!("goal.{goal}.{name}"), value.clone());
+            all_values.insert(format!("goal.{goal}.{name}"), value.clone());
         }
         for (name, keys) in &self.webhooks {
-            all.extend(
+            all_values.extend(
                 keys.iter().map(|(key, (value, _))| (format!("webhooks.{name}.{key}"), value.clone())),
             );
         }
-        all
+        all_values
     }
 }
 
@@ -45,23 +46,23 @@ mod tests {
     use super::*;
     use std::path::Path;
 
-    fn load(text: &str) -> Layers {
+    fn load(text: &str) -> ConfigLayers {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("trued.toml");
         std::fs::write(&path, text).unwrap();
-        Layers::load(Path::new("/nonexistent/trued.toml"), Some(&path), std::iter::empty()).unwrap()
+        ConfigLayers::load(Path::new("/nonexistent/trued.toml"), Some(&path), std::iter::empty()).unwrap()
     }
 
     #[test]
-    fn what_has_another_value_is_named_and_not_what_moved_or_a_flag_says() {
+    fn reports_changed_values_but_not_moves_or_flags() {
         let mut before =
             load("[goals]\npoll = \"5s\"\nschedule = \"0 * * * * *\"\n[goal.x]\nmode = \"observe\"\n");
-        before.flag("--schedule", "goals.schedule", "0 0 * * * *").unwrap();
+        before.set_flag("--schedule", "goals.schedule", "0 0 * * * *").unwrap();
         let same = load("\n\n[goal.x]\nmode = \"observe\"\n").with_flags_of(&before);
-        assert_eq!(before.changed(&same), Vec::<String>::new(), "the default is the same value");
+        assert_eq!(before.changed_keys(&same), Vec::<String>::new(), "an explicit default is not a change");
         let other =
             "[goals]\npoll = \"7s\"\nschedule = \"9 * * * * *\"\n[databases.b]\nurl = \"sqlite:b.db\"\n";
         let other = load(other).with_flags_of(&before);
-        assert_eq!(before.changed(&other), ["databases.b.url", "goal.x.mode", "goals.poll"]);
+        assert_eq!(before.changed_keys(&other), ["databases.b.url", "goal.x.mode", "goals.poll"]);
     }
 }

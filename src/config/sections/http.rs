@@ -1,35 +1,35 @@
-//! `http.*`: the API.
+//! API settings.
 
-use super::Reader;
+use super::ConfigReader;
 use crate::config::layers::ConfigError;
 use crate::config::value;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// `http.*`
+/// The `http.*` keys.
 #[derive(Debug, Clone)]
 pub struct HttpConfig {
-    /// Address of the API.
+    /// API listen address.
     pub listen: SocketAddr,
-    /// The certificate that clients are shown.
+    /// TLS certificate file.
     pub certificate: Option<PathBuf>,
-    /// Its private key.
+    /// TLS private key file.
     pub certificate_key: Option<PathBuf>,
-    /// Whether whoever asks from this machine, and shows no token, is an admin.
+    /// Whether local requests without a token get the admin role.
     pub trusts_loopback: bool,
-    /// How long it still answers when asked to stop.
-    pub drain: Duration,
+    /// How long the API keeps serving during shutdown.
+    pub shutdown_delay: Duration,
 }
 
-impl Reader<'_> {
+impl ConfigReader<'_> {
     pub(super) fn http(&self) -> Result<HttpConfig, ConfigError> {
         Ok(HttpConfig {
-            listen: self.as_kind("http.listen", value::address)?,
+            listen: self.parse_with("http.listen", value::address)?,
             certificate: self.file("http.certificate"),
             certificate_key: self.file("http.certificate_key"),
             trusts_loopback: self.layers.text("http.loopback") == "admin",
-            drain: self.duration("http.drain")?,
+            shutdown_delay: self.duration("http.drain")?,
         })
     }
 }

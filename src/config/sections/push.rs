@@ -1,45 +1,45 @@
-//! `push.*`: how pushes are taken, and who judges them.
+//! Push limits and the pre-receive hook.
 
-use super::Reader;
+use super::ConfigReader;
 use crate::config::layers::ConfigError;
 use crate::config::value;
 use std::time::Duration;
 
-/// `push.*`
+/// The `push.*` keys.
 #[derive(Debug, Clone)]
 pub struct PushConfig {
-    /// References that no client's push may change.
+    /// Refs that client pushes may not change.
     pub protected: Vec<String>,
-    /// A program or a URL that judges pushes; empty: none.
+    /// Program or URL of the pre-receive hook. Empty if there is none.
     pub policy: String,
-    /// How long its answer is waited for.
+    /// Timeout for the hook.
     pub policy_timeout: Duration,
-    /// Whether the policy reads what is pushed: it is asked when the objects are there.
+    /// Whether the hook reads the pushed objects, and therefore runs after the upload.
     pub policy_objects: bool,
-    /// Largest pack in bytes; 0: no bound.
-    pub largest: i64,
-    /// Most references that one push may change.
-    pub references: usize,
-    /// How long a push waits for those before it.
-    pub line: Duration,
-    /// How long an open push is its router's without a renewal.
+    /// Maximum pack size in bytes. 0 means no limit.
+    pub max_pack_size: i64,
+    /// Maximum ref updates per push.
+    pub max_ref_updates: usize,
+    /// How long a push waits for earlier pushes.
+    pub queue_timeout: Duration,
+    /// Duration of a router's lease on an open push.
     pub lease: Duration,
-    /// How long a copy may take nothing.
-    pub stall: Duration,
+    /// How long a replica may accept no pack data.
+    pub stall_timeout: Duration,
 }
 
-impl Reader<'_> {
+impl ConfigReader<'_> {
     pub(super) fn push(&self) -> Result<PushConfig, ConfigError> {
         Ok(PushConfig {
             protected: self.layers.text("push.protected").split_whitespace().map(str::to_owned).collect(),
             policy: self.layers.text("push.policy"),
             policy_timeout: self.duration("push.policy_timeout")?,
-            policy_objects: self.as_kind("push.policy_objects", value::switch)?,
-            largest: self.as_kind("push.largest", value::size)?,
-            references: self.count("push.references")? as usize,
-            line: self.duration("push.line")?,
+            policy_objects: self.parse_with("push.policy_objects", value::boolean)?,
+            max_pack_size: self.parse_with("push.largest", value::size)?,
+            max_ref_updates: self.count("push.references")? as usize,
+            queue_timeout: self.duration("push.line")?,
             lease: self.duration("push.lease")?,
-            stall: self.duration("push.stall")?,
+            stall_timeout: self.duration("push.stall")?,
         })
     }
 }

@@ -1,94 +1,95 @@
-//! `router.*`: what a router is started with.
+//! Router settings.
 
-use super::Reader;
+use super::ConfigReader;
 use crate::config::layers::ConfigError;
 use crate::config::value;
 use crate::model::hidden_refs::HiddenRefs;
-use crate::model::wire::read::Filter;
+use crate::model::wire::read::CloneFilter;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;
 
-/// `router.*`
+/// The `router.*` keys.
 #[derive(Debug, Clone)]
 pub struct RouterConfig {
-    /// Where Git clients' requests come to.
+    /// Listen address for Git clients.
     pub listen: SocketAddr,
-    /// The certificate that clients are shown.
+    /// TLS certificate file.
     pub certificate: Option<PathBuf>,
-    /// Its private key.
+    /// TLS private key file.
     pub certificate_key: Option<PathBuf>,
-    /// Address of its own pages.
-    pub pages: Option<SocketAddr>,
-    /// Where clients reach the routers; empty: not said.
+    /// Address of the health and metrics endpoints.
+    pub metrics_listen: Option<SocketAddr>,
+    /// Public base URL of the routers. Empty if unset.
     pub url: String,
-    /// The rack that it stands in; empty: none.
+    /// The router's rack. Empty if unset.
     pub rack: String,
-    /// Requests at a time.
-    pub requests: usize,
-    /// Longest time to the first byte of a read.
+    /// Maximum concurrent requests.
+    pub max_concurrent_requests: usize,
+    /// Maximum time to the first byte of a read.
     pub deadline: Duration,
-    /// Longest time of one try while there are others.
-    pub patience: Duration,
-    /// Load average from which a fileserver comes last.
-    pub overload: u32,
-    /// How long reads go on without SQL.
-    pub sql_away: Duration,
-    /// Repositories whose rows are remembered for that.
-    pub remembered: usize,
-    /// Filters that partial clones may ask for.
-    pub filters: Vec<Filter>,
+    /// Timeout for one replica while others remain to be tried.
+    pub per_try_timeout: Duration,
+    /// Load average at which a fileserver becomes the last choice.
+    pub max_load_average: u32,
+    /// How long reads are served from the route cache while the database is down.
+    pub route_cache_max_stale: Duration,
+    /// Number of repositories in the route cache.
+    pub route_cache_capacity: usize,
+    /// Allowed partial clone filters.
+    pub filters: Vec<CloneFilter>,
     /// Refs hidden from Git clients.
     pub hidden_refs: HiddenRefs,
     /// How long a client may accept no response data before it is disconnected.
     pub send_timeout: Duration,
-    /// Whether everybody may read.
+    /// Whether anonymous clients may read.
     pub anonymous_reads: bool,
-    /// Whether everybody may push, too.
+    /// Whether anonymous clients may also push.
     pub anonymous_writes: bool,
-    /// Copies of a repository that its first push makes; 0: none is made so.
-    pub creates: u32,
-    /// The file of tokens.
+    /// Replication factor for repositories created by their first push. 0 disables automatic
+    /// creation.
+    pub auto_create_replicas: u32,
+    /// Path of the token file.
     pub token_file: Option<PathBuf>,
-    /// Who is asked; empty: nobody.
+    /// URL of the external authorizer. Empty if there is none.
     pub authorizer: String,
-    /// How long its answer is believed.
+    /// How long authorizer responses are cached.
     pub authorizer_cache: Duration,
-    /// How long running clones may go on when asked to stop.
+    /// How long running clones may continue during shutdown.
     pub shutdown_grace: Duration,
 }
 
 impl RouterConfig {
-    /// Where clients reach a router that listens there.
+    /// Returns the base URL of a router that is bound to the given address.
     #[must_use]
-    pub fn address(&self, listens: SocketAddr) -> String {
+    pub fn base_url(&self, bound_address: SocketAddr) -> String {
         let scheme = if self.certificate.is_some() { "https" } else { "http" };
-        format!("{scheme}://{listens}")
+        format!("{scheme}://{bound_address}")
     }
 }
 
-impl Reader<'_> {
+impl ConfigReader<'_> {
     pub(super) fn router(&self) -> Result<RouterConfig, ConfigError> {
         let text = |key: &str| self.layers.text(key);
         Ok(RouterConfig {
-            listen: self.as_kind("router.listen", value::address)?,
+            listen: self.parse_with("router.listen", value::address)?,
             certificate: self.file("router.certificate"),
             certificate_key: self.file("router.certificate_key"),
-            pages: self.maybe("router.pages", value::address)?,
+            metrics_listen: self.parse_optional("router.pages", value::address)?,
             url: text("router.url").trim_end_matches('/').to_owned(),
             rack: text("router.rack"),
-            requests: self.count("router.requests")? as usize,
+            max_concurrent_requests: self.count("router.requests")? as usize,
             deadline: self.duration("router.deadline")?,
-            patience: self.duration("router.patience")?,
-            overload: self.count("router.overload")?,
-            sql_away: self.duration("router.sql_away")?,
-            remembered: self.count("router.remembered")? as usize,
-            filters: self.as_kind("router.filters", value::filters)?,
+            per_try_timeout: self.duration("router.patience")?,
+            max_load_average: self.count("router.overload")?,
+            route_cache_max_stale: self.duration("router.sql_away")?,
+            route_cache_capacity: self.count("router.remembered")? as usize,
+            filters: self.parse_with("router.filters", value::filters)?,
             hidden_refs: HiddenRefs::parse(&text("router.hide_refs")),
             send_timeout: self.duration("router.send_timeout")?,
-            anonymous_reads: self.as_kind("router.anonymous_reads", value::switch)?,
-            anonymous_writes: self.as_kind("router.anonymous_writes", value::switch)?,
-            creates: self.count("router.creates")?,
+            anonymous_reads: self.parse_with("router.anonymous_reads", value::boolean)?,
+            anonymous_writes: self.parse_with("router.anonymous_writes", value::boolean)?,
+            auto_create_replicas: self.count("router.creates")?,
             token_file: self.file("router.token_file"),
             authorizer: text("router.authorizer"),
             authorizer_cache: self.duration("router.authorizer_cache")?,

@@ -1,32 +1,32 @@
-//! What agents have in quarantine and SQL does not know of: copies that a resync exchanged for
-//! new ones, and removals whose outcome was never written.
+//! Records quarantined replicas that the database does not know: those replaced by a resync, and
+//! removals whose outcome was never written.
 
 use super::CompareError;
 use crate::database::{Database, quarantine};
-use crate::fleet::Agents;
-use crate::model::grant::End;
+use crate::fleet::AgentClient;
+use crate::model::grant::Endpoint;
 use crate::model::id::FileserverId;
 
-/// Entries of one page.
-const PAGE: usize = 5_000;
+/// Entries per page.
+const PAGE_SIZE: usize = 5_000;
 
-/// Pages through a fileserver's quarantine and writes down what is new. Returns how many were.
+/// Lists a fileserver's quarantine, records new entries, and returns their number.
 ///
 /// # Errors
-/// When either side did not answer to the end; what was written until then is true all the same.
-pub(in crate::controller) async fn note(
+/// Fails if the agent or the database fails midway. Entries already written remain valid.
+pub(in crate::controller) async fn sync(
     db: &Database,
-    agents: &Agents,
+    agents: &AgentClient,
     id: FileserverId,
-    to: &End,
+    endpoint: &Endpoint,
 ) -> Result<u64, CompareError> {
     let (mut after, mut new) = (String::new(), 0);
     loop {
-        let page = agents.quarantined(to, &after, PAGE).await?;
-        new += quarantine::note(db, id, &page.entries).await?;
+        let page = agents.quarantined(endpoint, &after, PAGE_SIZE).await?;
+        new += quarantine::record(db, id, &page.entries).await?;
         match page.entries.last() {
             Some(last) if page.more && last.path > after => after.clone_from(&last.path),
-            _ if page.more => return Err(CompareError::Stuck),
+            _ if page.more => return Err(CompareError::NoProgress),
             _ => return Ok(new),
         }
     }

@@ -1,18 +1,19 @@
-//! What does not last: backing off, the write lock, a person; and nobody else waits for it.
+//! Tests of escalation for ineffective repairs (backoff, write lock, operator), of limits, and of
+//! backlog throughput.
 
-use super::{MISSING_COPIES, Stage, quick, stage};
-use crate::database::scratch::{Crowd, Scratch};
+use super::{MISSING_REPLICAS_GOAL, ControllerFixture, fast_settings, setup};
+use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
 use crate::database::{Database, attempts, limits, repositories};
-use crate::model::attempt::{AttemptEvent, Ending, Step};
+use crate::model::attempt::{AttemptEvent, AttemptOutcome, Step};
 use crate::model::id::RepositoryId;
-use crate::repair::{Repairs, library};
+use crate::repair::{RepairSet, library};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 const YEAR: i64 = 365 * 86_400_000;
 
-const OUT_OF_SYNC: &str = "\
+const OUT_OF_SYNC_GOAL: &str = "\
 -- goal: copies-match
 -- summary: Every copy is in sync.
 -- subject: replica
@@ -23,8 +24,8 @@ const OUT_OF_SYNC: &str = "\
 SELECT r.repository_id, r.fileserver_id FROM replicas r WHERE NOT r.in_sync
 ";
 
-/// A goal that returns what a crowd has open.
-fn crowded(open: i64) -> String {
+/// Builds a goal that returns the open findings of the synthetic backlog.
+fn backlog_goal(open: i64) -> String {
     format!(
         "-- goal: copies-suffice\n-- summary: Nothing is open.\n-- subject: repository\n-- repair: re-replicate\n\
          -- brake: none\n\nWITH RECURSIVE n (i) AS (SELECT CAST(1 AS BIGINT) UNION ALL SELECT i + 1 FROM n WHERE i < {open})\n\
@@ -32,293 +33,295 @@ fn crowded(open: i64) -> String {
     )
 }
 
-/// Whether crowds have the size of the incident that they tell of.
-fn is_full() -> bool {
+/// Whether backlogs should have the full size of the incidents that the tests reproduce.
+fn is_full_size() -> bool {
     std::env::var("TRUED_TEST_FULL").is_ok()
 }
 
-/// A crowd with its copies on the disks, of which so many may be repaired at once.
-async fn crowd(stage: &mut Stage, open: i64, due: i64, running: u32) {
-    stage.goal("copies-suffice", &crowded(open));
-    Crowd { fileservers: 30, open, due }.fill(stage.db()).await.unwrap();
+/// Creates a backlog with replicas on the fake agents, and allows `running` concurrent repairs.
+async fn create_backlog(fixture: &mut ControllerFixture, open: i64, due: i64, running: u32) {
+    fixture.write_goal("copies-suffice", &backlog_goal(open));
+    SyntheticBacklog { fileservers: 30, open, due }.fill(fixture.db()).await.unwrap();
     for id in 1..=due {
-        stage.hold(&format!("fs-{}", 1 + id % 30), RepositoryId(id));
-        stage.hold(&format!("fs-{}", 1 + (id + 4) % 30), RepositoryId(id));
+        fixture.add_replica(&format!("fs-{}", 1 + id % 30), RepositoryId(id));
+        fixture.add_replica(&format!("fs-{}", 1 + (id + 4) % 30), RepositoryId(id));
     }
-    stage.repairs = library::shipped().unwrap();
-    for repair in stage.repairs.by_name.values_mut() {
-        let one = Arc::make_mut(repair);
-        // What did not help would take the places of what was never tried.
-        (one.retry.first_ms, one.retry.max_ms) = (24 * 3_600_000, 24 * 3_600_000);
-        let throttle = &mut one.throttle;
+    fixture.repairs = library::shipped().unwrap();
+    for repair in fixture.repairs.by_name.values_mut() {
+        let definition = Arc::make_mut(repair);
+        // A long backoff keeps retries from displacing first attempts.
+        (definition.retry.first_ms, definition.retry.max_ms) = (24 * 3_600_000, 24 * 3_600_000);
+        let throttle = &mut definition.throttle;
         (throttle.in_flight, throttle.per_fileserver, throttle.per_rack) = (running, 100, 100);
         throttle.starts_per_minute = 1_000_000;
     }
 }
 
-/// The shipped repairs with small numbers.
-fn impatient() -> Repairs {
+/// The built-in repairs with short backoffs and low escalation thresholds.
+fn fast_retry_repairs() -> RepairSet {
     let mut repairs = library::shipped().unwrap();
     for repair in repairs.by_name.values_mut() {
-        let one = Arc::make_mut(repair);
-        (one.retry.first_ms, one.retry.max_ms) = (20, 50);
-        (one.retry.lock_after, one.retry.stuck_after) = (5, 8);
+        let definition = Arc::make_mut(repair);
+        (definition.retry.first_ms, definition.retry.max_ms) = (20, 50);
+        (definition.retry.lock_after, definition.retry.stuck_after) = (5, 8);
     }
     repairs
 }
 
-/// Runs beside the test; it ends when what is returned is dropped.
-fn on_the_side(work: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinSet<()> {
+/// Runs `work` in the background until the returned set is dropped.
+fn spawn_background(work: impl Future<Output = ()> + Send + 'static) -> tokio::task::JoinSet<()> {
     let mut set = tokio::task::JoinSet::new();
     set.spawn(work);
     set
 }
 
-/// What a worker saw of an attempt: the repository, which try, and whether pushes were refused meanwhile.
-type Seen = Arc<Mutex<Vec<(RepositoryId, i32, bool)>>>;
+/// Attempts seen by the worker: the repository, the attempt number, and whether the write lock was
+/// held.
+type AttemptLog = Arc<Mutex<Vec<(RepositoryId, i32, bool)>>>;
 
 async fn locked(db: &Database, id: RepositoryId) -> bool {
     repositories::by_ids(db, &[id]).await.unwrap()[0].write_lock_until.is_some()
 }
 
-/// A worker that mends what it is given; somebody damages the poisoned one again at once.
-async fn worker(db: Database, poisoned: RepositoryId, seen: Seen) {
+/// Fake worker that repairs every replica except the poisoned one, which stays corrupt.
+async fn worker(db: Database, poisoned: RepositoryId, log: AttemptLog) {
     let steps: Vec<&str> = Step::ALL.iter().map(|step| step.as_str()).collect();
     loop {
         for attempt in attempts::claim(&db, "w", 10, 60_000, &steps).await.unwrap() {
             let id = attempt.plan.repository_id.unwrap();
             let locked = locked(&db, id).await;
-            seen.lock().unwrap().push((id, attempt.number, locked));
+            log.lock().unwrap().push((id, attempt.number, locked));
             if id != poisoned {
-                let mended = crate::database::replicas::Taken {
+                let repaired = crate::database::replicas::ReplicaMeasurement {
                     fileserver_id: attempt.plan.destination_id.unwrap(),
                     checksum: Some(crate::model::checksum::Checksum { key: 1, sum: [1; 32] }),
                     bytes: None,
-                    packs_loose: None,
+                    pack_stats: None,
                     verified_generation: None,
                 };
-                crate::database::replicas::record(&db, id, 1, attempt.epoch, &[mended]).await.unwrap();
+                crate::database::replicas::record(&db, id, 1, attempt.epoch, &[repaired]).await.unwrap();
             }
             let done =
-                Ending { event: AttemptEvent::Succeed, message: "mended".into(), bytes: 0, blame: None };
+                AttemptOutcome { event: AttemptEvent::Succeed, message: "mended".into(), bytes: 0, blame: None };
             attempts::finish(&db, attempt.id, attempt.epoch, &done, 0).await.unwrap();
         }
         tokio::time::sleep(Duration::from_millis(10)).await;
     }
 }
 
-async fn stuck(stage: &Stage) -> bool {
-    stage.number("SELECT count(*) FROM findings WHERE state = 'stuck'").await == 1
+async fn stuck(fixture: &ControllerFixture) -> bool {
+    fixture.query_i64("SELECT count(*) FROM findings WHERE state = 'stuck'").await == 1
 }
 
 on_each_engine! {
-async fn a_copy_that_is_damaged_again_each_time_gets_the_write_lock_then_a_person_and_blocks_nobody(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repairs = impatient();
-    stage.goal("copies-match", OUT_OF_SYNC);
-    let poisoned = stage.repository("bad/one", 3, 3).await;
+async fn recurring_corruption_escalates_without_blocking_others(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repairs = fast_retry_repairs();
+    fixture.write_goal("copies-match", OUT_OF_SYNC_GOAL);
+    let poisoned = fixture.repository("bad/one", 3, 3).await;
     for number in 0..6 {
-        stage.repository(&format!("good/{number}"), 3, 3).await;
+        fixture.repository(&format!("good/{number}"), 3, 3).await;
     }
-    stage.write("UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 2").await;
-    let seen = Seen::default();
-    let working = on_the_side(worker(stage.db().clone(), poisoned, Arc::clone(&seen)));
-    let stop = stage.run(quick()).await;
-    stage
-        .until("all others are mended", async |stage| {
-            stage.nudge.evaluate(None);
-            stage.number("SELECT count(*) FROM findings").await == 1
+    fixture.execute("UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 2").await;
+    let log = AttemptLog::default();
+    let working = spawn_background(worker(fixture.db().clone(), poisoned, Arc::clone(&log)));
+    let stop = fixture.run(fast_settings()).await;
+    fixture
+        .wait_until("all other replicas repaired", async |fixture| {
+            fixture.trigger.evaluate(None);
+            fixture.query_i64("SELECT count(*) FROM findings").await == 1
         })
         .await;
-    assert!(!stuck(&stage).await, "nobody waited for it");
-    stage
-        .until("a person is asked", async |stage| {
-            stage.nudge.evaluate(None);
-            stuck(stage).await
+    assert!(!stuck(&fixture).await, "other repairs finished before the finding became stuck");
+    fixture
+        .wait_until("the stuck finding", async |fixture| {
+            fixture.trigger.evaluate(None);
+            stuck(fixture).await
         })
         .await;
     let numbers: Vec<(i32, bool)> =
-        seen.lock().unwrap().iter().filter(|(id, ..)| *id == poisoned).map(|(_, number, locked)| (*number, *locked)).collect();
+        log.lock().unwrap().iter().filter(|(id, ..)| *id == poisoned).map(|(_, number, locked)| (*number, *locked)).collect();
     let expected: Vec<(i32, bool)> = (1..=8).map(|number| (number, number > 5)).collect();
-    assert_eq!(numbers, expected, "five times without, then with the write lock");
-    assert!(!locked(stage.db(), poisoned).await, "it was let go");
-    assert!(seen.lock().unwrap().iter().all(|(id, _, locked)| *id == poisoned || !locked));
-    let story = crate::database::report::work::finding(
-        stage.db(),
-        stage.number("SELECT id FROM findings").await,
+    assert_eq!(numbers, expected, "five attempts without the write lock, then with it");
+    assert!(!locked(fixture.db(), poisoned).await, "the write lock was released");
+    assert!(log.lock().unwrap().iter().all(|(id, _, locked)| *id == poisoned || !locked));
+    let detail = crate::database::report::activity::finding(
+        fixture.db(),
+        fixture.query_i64("SELECT id FROM findings").await,
     )
     .await
     .unwrap()
     .unwrap();
-    let open = story.open.unwrap();
-    assert_eq!(open.waits.as_deref(), Some("stuck: 8 attempts succeeded, and the goal still returns it"));
-    let tried = crate::database::report::work::tried(stage.db(), open.id, 100).await.unwrap();
-    assert_eq!(tried.len(), 8, "what was tried is kept");
-    // Another one that breaks now is mended while that one waits for a person.
-    stage.write("UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 3 AND repository_id = 2").await;
+    let open = detail.open.unwrap();
+    assert_eq!(open.wait_reason.as_deref(), Some("stuck: 8 attempts succeeded, and the goal still returns it"));
+    let history = crate::database::report::activity::attempts_of(fixture.db(), open.id, 100).await.unwrap();
+    assert_eq!(history.len(), 8, "all attempts are in the history");
+    // A new fault is repaired while the first finding is stuck.
+    fixture.execute("UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 3 AND repository_id = 2").await;
     let ended = "SELECT count(*) FROM attempt_history WHERE repository_id = 2";
-    stage
-        .until("the other is mended", async |stage| {
-            stage.nudge.evaluate(None);
-            stage.number(ended).await == 2
+    fixture
+        .wait_until("the new fault repaired", async |fixture| {
+            fixture.trigger.evaluate(None);
+            fixture.query_i64(ended).await == 2
         })
         .await;
     stop.cancel();
     drop(working);
 }
 
-async fn what_did_not_help_is_not_done_again_before_its_time_however_often_it_is_returned(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repairs = impatient();
-    for repair in stage.repairs.by_name.values_mut() {
-        // Full jitter: of a year hardly anything is less than a minute.
+async fn ineffective_repair_backs_off(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repairs = fast_retry_repairs();
+    for repair in fixture.repairs.by_name.values_mut() {
+        // With full jitter over a year, a delay under a minute is very unlikely.
         let retry = &mut Arc::make_mut(repair).retry;
         (retry.first_ms, retry.max_ms) = (YEAR, YEAR);
     }
-    stage.goal("copies-match", OUT_OF_SYNC);
-    let poisoned = stage.repository("bad/one", 3, 3).await;
-    stage.write("UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 2").await;
-    let seen = Seen::default();
-    let working = on_the_side(worker(stage.db().clone(), poisoned, Arc::clone(&seen)));
-    let stop = stage.run(quick()).await;
-    let judged = "SELECT count(*) FROM findings WHERE ineffective = 1 AND state = 'waiting'";
-    stage.until("it did not help", async |stage| stage.number(judged).await == 1).await;
+    fixture.write_goal("copies-match", OUT_OF_SYNC_GOAL);
+    let poisoned = fixture.repository("bad/one", 3, 3).await;
+    fixture.execute("UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 2").await;
+    let log = AttemptLog::default();
+    let working = spawn_background(worker(fixture.db().clone(), poisoned, Arc::clone(&log)));
+    let stop = fixture.run(fast_settings()).await;
+    let ineffective = "SELECT count(*) FROM findings WHERE ineffective = 1 AND state = 'waiting'";
+    fixture.wait_until("an ineffective attempt", async |fixture| fixture.query_i64(ineffective).await == 1).await;
     let evaluated = "SELECT count(*) FROM evaluations";
-    let (before, rounds) = (stage.number(evaluated).await, stage.rounds());
-    stage
-        .until("it is returned again and again", async |stage| {
-            stage.number(evaluated).await >= before + 3 && stage.rounds() > rounds + 10
+    let (before, rounds) = (fixture.query_i64(evaluated).await, fixture.rounds());
+    fixture
+        .wait_until("further evaluations", async |fixture| {
+            fixture.query_i64(evaluated).await >= before + 3 && fixture.rounds() > rounds + 10
         })
         .await;
-    assert_eq!(seen.lock().unwrap().len(), 1, "one attempt, and then it backs off");
-    assert_eq!(stage.number(judged).await, 1);
+    assert_eq!(log.lock().unwrap().len(), 1, "one attempt, then backoff");
+    assert_eq!(fixture.query_i64(ineffective).await, 1);
     stop.cancel();
     drop(working);
 }
 
-async fn a_limit_that_is_set_holds_in_the_next_rounds_and_no_longer_than_it_is_set(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.goal("copies-suffice", MISSING_COPIES);
+async fn limit_override_applies_until_unset(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
     for number in 0..5 {
-        stage.repository(&format!("r/{number}"), 3, 2).await;
+        fixture.repository(&format!("r/{number}"), 3, 2).await;
     }
-    limits::set(stage.db(), "re-replicate.in_flight", Some(1), "ann", "night").await.unwrap();
-    let stop = stage.run(quick()).await;
-    stage.until("one", async |stage| attempts::live(stage.db()).await.unwrap().len() == 1).await;
-    let rounds = stage.rounds();
-    stage.until("more rounds", async |stage| stage.rounds() > rounds + 10).await;
-    assert_eq!(attempts::live(stage.db()).await.unwrap().len(), 1);
+    limits::set(fixture.db(), "re-replicate.in_flight", Some(1), "ann", "night").await.unwrap();
+    let stop = fixture.run(fast_settings()).await;
+    fixture.wait_until("one", async |fixture| attempts::live(fixture.db()).await.unwrap().len() == 1).await;
+    let rounds = fixture.rounds();
+    fixture.wait_until("more rounds", async |fixture| fixture.rounds() > rounds + 10).await;
+    assert_eq!(attempts::live(fixture.db()).await.unwrap().len(), 1);
     let waits = "SELECT count(*) FROM findings WHERE state = 'ready' AND deferral->>'why' = 'repair_at_limit'";
-    assert_eq!(stage.number(waits).await, 4);
-    limits::set(stage.db(), "fleet.in_flight", Some(2), "ann", "night").await.unwrap();
-    limits::set(stage.db(), "re-replicate.in_flight", None, "ann", "day").await.unwrap();
-    stage.until("two", async |stage| attempts::live(stage.db()).await.unwrap().len() == 2).await;
-    let rounds = stage.rounds();
-    stage.until("more rounds", async |stage| stage.rounds() > rounds + 10).await;
-    assert_eq!(attempts::live(stage.db()).await.unwrap().len(), 2, "the fleet's own limit");
-    limits::set(stage.db(), "fleet.in_flight", None, "ann", "day").await.unwrap();
-    stage.until("all", async |stage| attempts::live(stage.db()).await.unwrap().len() == 5).await;
+    assert_eq!(fixture.query_i64(waits).await, 4);
+    limits::set(fixture.db(), "fleet.in_flight", Some(2), "ann", "night").await.unwrap();
+    limits::set(fixture.db(), "re-replicate.in_flight", None, "ann", "day").await.unwrap();
+    fixture.wait_until("two", async |fixture| attempts::live(fixture.db()).await.unwrap().len() == 2).await;
+    let rounds = fixture.rounds();
+    fixture.wait_until("more rounds", async |fixture| fixture.rounds() > rounds + 10).await;
+    assert_eq!(attempts::live(fixture.db()).await.unwrap().len(), 2, "the fleet-wide limit applies");
+    limits::set(fixture.db(), "fleet.in_flight", None, "ann", "day").await.unwrap();
+    fixture.wait_until("all", async |fixture| attempts::live(fixture.db()).await.unwrap().len() == 5).await;
     stop.cancel();
 }
 
-async fn a_slow_database_lets_fewer_attempts_run_and_more_with_each_step_back(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.goal("copies-suffice", MISSING_COPIES);
-    limits::set(stage.db(), "fleet.in_flight", Some(4), "ann", "few").await.unwrap();
-    let stop = stage.run(quick()).await;
-    // Nobody looks how slow this database is, so the pace stays as it is set.
-    stage.until("it dispatches", async |stage| stage.rounds() > 5).await;
-    stage.pace.store(25, Ordering::Relaxed);
+async fn backpressure_scales_attempt_limit(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+    limits::set(fixture.db(), "fleet.in_flight", Some(4), "ann", "few").await.unwrap();
+    let stop = fixture.run(fast_settings()).await;
+    // No latency is sampled in this test, so the rate stays as set.
+    fixture.wait_until("dispatch rounds", async |fixture| fixture.rounds() > 5).await;
+    fixture.rate.store(25, Ordering::Relaxed);
     for number in 0..6 {
-        stage.repository(&format!("r/{number}"), 3, 2).await;
+        fixture.repository(&format!("r/{number}"), 3, 2).await;
     }
-    for (pace, running) in [(25, 1), (50, 2), (100, 4)] {
-        stage.pace.store(pace, Ordering::Relaxed);
-        stage
-            .until("as many as its pace allows", async |stage| {
-                attempts::live(stage.db()).await.unwrap().len() == running
+    for (rate, running) in [(25, 1), (50, 2), (100, 4)] {
+        fixture.rate.store(rate, Ordering::Relaxed);
+        fixture
+            .wait_until("the attempts that the rate allows", async |fixture| {
+                attempts::live(fixture.db()).await.unwrap().len() == running
             })
             .await;
-        let rounds = stage.rounds();
-        stage.until("more rounds", async |stage| stage.rounds() > rounds + 5).await;
-        assert_eq!(attempts::live(stage.db()).await.unwrap().len(), running, "at {pace} %");
+        let rounds = fixture.rounds();
+        fixture.wait_until("more rounds", async |fixture| fixture.rounds() > rounds + 5).await;
+        assert_eq!(attempts::live(fixture.db()).await.unwrap().len(), running, "at {rate} %");
     }
     stop.cancel();
 }
 
-// Case 1: jobs that a restart left in progress once blocked each repository, and nothing drained for a week.
-async fn the_attempts_of_a_killed_worker_are_taken_over_and_the_backlog_drains(scratch) {
-    let mut stage = stage(scratch, 30).await;
-    let (open, due, running) = if is_full() { (350_000, 1_500, 1_000) } else { (3_000, 750, 200) };
-    crowd(&mut stage, open, due, running).await;
-    let stop = stage.run(quick()).await;
-    stage
-        .until("as many attempts as may be", async |stage| {
-            attempts::live(stage.db()).await.unwrap().len() == running as usize
+// Case 1: jobs left in progress by a restart blocked their repositories, and the backlog did not
+// drain for a week.
+async fn backlog_drains_after_worker_is_killed(scratch) {
+    let mut fixture = setup(scratch, 30).await;
+    let (open, due, running) = if is_full_size() { (350_000, 1_500, 1_000) } else { (3_000, 750, 200) };
+    create_backlog(&mut fixture, open, due, running).await;
+    let stop = fixture.run(fast_settings()).await;
+    fixture
+        .wait_until("the maximum number of attempts", async |fixture| {
+            attempts::live(fixture.db()).await.unwrap().len() == running as usize
         })
         .await;
-    // A worker takes all of them and is killed: its leases run out.
-    let taken = attempts::claim(stage.db(), "killed", 1_000, 1_500, &["replicate"]).await.unwrap();
-    assert_eq!(taken.len(), running as usize);
+    // A worker claims all attempts and is killed, so its leases expire.
+    let claimed = attempts::claim(fixture.db(), "killed", 1_000, 1_500, &["replicate"]).await.unwrap();
+    assert_eq!(claimed.len(), running as usize);
     let killed = Instant::now();
     let lost = "SELECT count(*) FROM attempt_history WHERE outcome = 'lost'";
-    stage.until("all are taken over", async |stage| stage.number(lost).await == i64::from(running)).await;
-    // At full size it has the machine to itself.
-    let soon = Duration::from_secs(if is_full() { 8 } else { 60 });
-    assert!(killed.elapsed() < soon, "a lease of 1.5 s and a few seconds: {:?}", killed.elapsed());
-    let db = stage.db().clone();
-    let working = on_the_side(async move {
+    fixture.wait_until("all attempts reclaimed", async |fixture| fixture.query_i64(lost).await == i64::from(running)).await;
+    // At full size the test runs alone on the machine.
+    let limit = Duration::from_secs(if is_full_size() { 8 } else { 60 });
+    assert!(killed.elapsed() < limit, "expected the 1.5 s lease plus a few seconds: {:?}", killed.elapsed());
+    let db = fixture.db().clone();
+    let working = spawn_background(async move {
         loop {
             for attempt in attempts::claim(&db, "w", 200, 60_000, &["replicate"]).await.unwrap() {
-                let done = Ending { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
+                let done = AttemptOutcome { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
                 attempts::finish(&db, attempt.id, attempt.epoch, &done, 0).await.unwrap();
             }
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     });
     let done = "SELECT count(DISTINCT repository_id) FROM attempt_history WHERE outcome = 'succeeded'";
-    stage.until("a steady drain", async |stage| stage.number(done).await > due * 8 / 15).await;
+    fixture.wait_until("a steady drain", async |fixture| fixture.query_i64(done).await > due * 8 / 15).await;
     let blocked = "SELECT count(*) FROM (SELECT repository_id FROM attempt_history WHERE outcome = 'lost') l \
                     WHERE NOT EXISTS (SELECT 1 FROM attempt_history h WHERE h.repository_id = l.repository_id \
                                          AND h.outcome = 'succeeded')";
-    stage.until("no repository blocked", async |stage| stage.number(blocked).await == 0).await;
+    fixture.wait_until("no repository blocked", async |fixture| fixture.query_i64(blocked).await == 0).await;
     stop.cancel();
     drop(working);
 }
 
-// Case 12: elsewhere 50,000 retries that were due in one second wedged the queue.
-async fn what_is_due_in_one_second_is_all_done_and_none_is_lost_while_claims_stay_fast(scratch) {
-    let mut stage = stage(scratch, 30).await;
-    let due = if is_full() { 50_000 } else { 1_000 };
-    crowd(&mut stage, due, due, 400).await;
-    let stop = stage.run(quick()).await;
+// Case 12: in another system, 50,000 retries due in the same second stalled the queue.
+async fn burst_of_due_findings_completes_with_fast_claims(scratch) {
+    let mut fixture = setup(scratch, 30).await;
+    let due = if is_full_size() { 50_000 } else { 1_000 };
+    create_backlog(&mut fixture, due, due, 400).await;
+    let stop = fixture.run(fast_settings()).await;
     let claims = Arc::new(Mutex::new(Vec::new()));
-    let (db, took) = (stage.db().clone(), Arc::clone(&claims));
-    let working = on_the_side(async move {
+    let (db, latencies) = (fixture.db().clone(), Arc::clone(&claims));
+    let working = spawn_background(async move {
         loop {
-            let began = Instant::now();
+            let start = Instant::now();
             let claimed = attempts::claim(&db, "w", 50, 600_000, &["replicate"]).await.unwrap();
             if claimed.is_empty() {
                 tokio::time::sleep(Duration::from_millis(10)).await;
                 continue;
             }
-            took.lock().unwrap().push(began.elapsed());
+            latencies.lock().unwrap().push(start.elapsed());
             for attempt in claimed {
-                let done = Ending { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
+                let done = AttemptOutcome { event: AttemptEvent::Succeed, message: "done".into(), bytes: 0, blame: None };
                 attempts::finish(&db, attempt.id, attempt.epoch, &done, 0).await.unwrap();
             }
         }
     });
     let done = "SELECT count(DISTINCT repository_id) FROM attempt_history WHERE outcome = 'succeeded'";
     for hundred in 1..=due / 100 {
-        stage.until("a hundred more", async |stage| stage.number(done).await >= hundred * 100).await;
+        fixture.wait_until("100 more repairs", async |fixture| fixture.query_i64(done).await >= hundred * 100).await;
     }
-    assert_eq!(stage.number("SELECT count(*) FROM findings").await, due, "none is gone");
-    assert_eq!(stage.number("SELECT count(*) FROM attempt_history WHERE outcome = 'lost'").await, 0);
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM findings").await, due, "no finding was lost");
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM attempt_history WHERE outcome = 'lost'").await, 0);
     let mut claims = claims.lock().unwrap().clone();
     claims.sort_unstable();
-    let middle = claims[claims.len() / 2];
-    assert!(middle < Duration::from_secs(2), "a claim took {middle:?}");
+    let median = claims[claims.len() / 2];
+    assert!(median < Duration::from_secs(2), "a claim took {median:?}");
     stop.cancel();
     drop(working);
 }

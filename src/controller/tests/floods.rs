@@ -1,15 +1,15 @@
-//! Floods, blindness, hanging goals, goals that undo each other: what starts, and what is held.
+//! Tests of which repairs start during floods, partitions, hung goals and oscillating goals.
 
-use super::{MISSING_COPIES, NONE, Stage, quick, stage, state};
-use crate::controller::Settings;
-use crate::database::scratch::Scratch;
-use crate::database::{attempts, brakes, fileservers, goals, leases, limits, report};
-use crate::model::brake::{BLIND, Brake};
+use super::{MISSING_REPLICAS_GOAL, ALWAYS_MET_GOAL, ControllerFixture, fast_settings, setup, goal_state};
+use crate::controller::ControllerSettings;
+use crate::database::scratch::ScratchDatabase;
+use crate::database::{attempts, circuit_breakers, fileservers, goals, leases, limits, report};
+use crate::model::circuit_breaker::{PARTITIONED, CircuitBreaker};
 use crate::model::fleet::Health;
 use crate::model::goal::GoalState;
 use std::time::Duration;
 
-const ALL: &str = "\
+const MATCH_ALL_GOAL: &str = "\
 -- goal: everything-is-wrong
 -- summary: Somebody meant something else.
 -- subject: repository
@@ -19,8 +19,8 @@ const ALL: &str = "\
 SELECT p.id AS repository_id FROM repositories p WHERE true
 ";
 
-/// Counts copies on fileservers that count, as the shipped goal does.
-const COUNTING: &str = "\
+/// Counts replicas on countable fileservers, like the built-in goal.
+const COUNTABLE_REPLICAS_GOAL: &str = "\
 -- goal: copies-count
 -- summary: Every repository has copies that count.
 -- subject: repository
@@ -32,8 +32,8 @@ SELECT p.id AS repository_id FROM repositories p
  WHERE (SELECT count(*) FROM countable_replicas r WHERE r.repository_id = p.id) < p.wanted
 ";
 
-/// Far more than a round looks at.
-const FLOOD: &str = "\
+/// Returns far more findings than one round considers.
+const FLOOD_GOAL: &str = "\
 -- goal: copies-abound
 -- summary: Very many repositories have too few copies.
 -- subject: repository
@@ -45,7 +45,7 @@ WITH RECURSIVE n (i) AS (SELECT CAST(1 AS BIGINT) UNION ALL SELECT i + 1 FROM n 
 SELECT i AS repository_id, 600 AS priority FROM n WHERE i > 2
 ";
 
-const CALM: &str = "\
+const LOW_PRIORITY_GOAL: &str = "\
 -- goal: pushes-end
 -- summary: No push is left open.
 -- subject: repository
@@ -56,7 +56,7 @@ const CALM: &str = "\
 SELECT p.id AS repository_id, 10 AS priority FROM repositories p WHERE p.name = 'c/d'
 ";
 
-const EXCESS: &str = "\
+const EXCESS_GOAL: &str = "\
 -- goal: copies-excess
 -- summary: No repository has a copy on the fourth fileserver.
 -- subject: replica
@@ -67,7 +67,7 @@ const EXCESS: &str = "\
 SELECT r.repository_id, r.fileserver_id FROM replicas r WHERE r.fileserver_id = 4
 ";
 
-const UPKEEP: &str = "\
+const MAINTENANCE_GOAL: &str = "\
 -- goal: copies-verified
 -- summary: The copies of one repository were looked at.
 -- subject: replica
@@ -78,16 +78,16 @@ const UPKEEP: &str = "\
 SELECT r.repository_id, r.fileserver_id FROM replicas r WHERE r.repository_id = 1
 ";
 
-/// What was done to the first repository just now: a copy was made, taken away, and made again.
-const MOVES: &str = "\
+/// Recent history of the first repository: a replica was created, removed, and created again.
+const INSERT_MOVES: &str = "\
 INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, repair, step, number, outcome, plan, bytes,
        epoch, queued_at, finished_at, message)
 SELECT 900 + n, 1, CASE n WHEN 2 THEN 'copies-excess' ELSE 'copies-suffice' END, 'repository:1', 1, 'x',
        CASE n WHEN 2 THEN 'remove' ELSE 'replicate' END, 1, 'succeeded', '{}', 0, 0, c.now, c.now - 10 + n, 'done'
   FROM clock c, (SELECT 1 AS n UNION SELECT 2 UNION SELECT 3) AS moves";
 
-/// Before it hangs it returns another subject than it did.
-const HANGING: &str = "\
+/// Returns a new subject before it hangs.
+const HANGING_GOAL: &str = "\
 -- goal: never-ends
 -- summary: It never ends once there is a repository.
 -- subject: key
@@ -100,301 +100,302 @@ UNION ALL
 SELECT CASE WHEN (SELECT count(*) FROM n) < 0 THEN 'y' ELSE 'x' END AS key
 ";
 
-async fn brake(stage: &Stage, name: &str) -> Option<Brake> {
-    brakes::all(stage.db()).await.unwrap().into_iter().find(|brake| brake.name == name)
+async fn find_breaker(fixture: &ControllerFixture, name: &str) -> Option<CircuitBreaker> {
+    circuit_breakers::all(fixture.db()).await.unwrap().into_iter().find(|find_breaker| find_breaker.name == name)
 }
 
-async fn attempted(stage: &Stage) -> i64 {
-    stage.number("SELECT (SELECT count(*) FROM attempts) + (SELECT count(*) FROM attempt_history)").await
+async fn attempt_count(fixture: &ControllerFixture) -> i64 {
+    fixture.query_i64("SELECT (SELECT count(*) FROM attempts) + (SELECT count(*) FROM attempt_history)").await
 }
 
-async fn health(stage: &Stage, number: usize) -> Health {
-    fileservers::all(stage.db()).await.unwrap()[number].health
+async fn health(fixture: &ControllerFixture, number: usize) -> Health {
+    fileservers::all(fixture.db()).await.unwrap()[number].health
 }
 
 on_each_engine! {
-async fn a_new_goal_that_returns_everything_is_braked_until_a_person_approves(scratch) {
-    let mut stage = stage(scratch, 4).await;
+async fn goal_matching_everything_is_held_until_approved(scratch) {
+    let mut fixture = setup(scratch, 4).await;
     for number in 0..110 {
-        stage.repository(&format!("r/{number}"), 3, 2).await;
+        fixture.repository(&format!("r/{number}"), 3, 2).await;
     }
-    stage.goal("everything-is-wrong", ALL);
-    let stop = stage.run(quick()).await;
+    fixture.write_goal("everything-is-wrong", MATCH_ALL_GOAL);
+    let stop = fixture.run(fast_settings()).await;
     let held = "SELECT count(*) FROM findings WHERE state = 'held' AND held_by = 'goal:everything-is-wrong'";
-    stage.until("held", async |stage| stage.number(held).await == 110).await;
-    let rounds = stage.rounds();
-    stage.until("many more rounds", async |stage| stage.rounds() > rounds + 20).await;
-    assert_eq!(attempted(&stage).await, 0, "nothing starts");
-    let one = brake(&stage, "goal:everything-is-wrong").await.unwrap();
-    assert!(one.holds && one.reason.starts_with("110 unexplained findings of 110"), "{}", one.reason);
-    brakes::approve(stage.db(), std::slice::from_ref(&one.name), "local", "it is so").await.unwrap();
-    stage.until("attempts", async |stage| attempted(stage).await > 0).await;
-    stage.until("none held", async |stage| stage.number(held).await == 0).await;
-    assert_eq!(stage.number("SELECT count(*) FROM audit WHERE what = 'brake.approve'").await, 1);
+    fixture.wait_until("held", async |fixture| fixture.query_i64(held).await == 110).await;
+    let rounds = fixture.rounds();
+    fixture.wait_until("further rounds", async |fixture| fixture.rounds() > rounds + 20).await;
+    assert_eq!(attempt_count(&fixture).await, 0, "no attempt starts");
+    let row = find_breaker(&fixture, "goal:everything-is-wrong").await.unwrap();
+    assert!(row.tripped && row.reason.starts_with("110 unexplained findings of 110"), "{}", row.reason);
+    circuit_breakers::approve(fixture.db(), std::slice::from_ref(&row.name), "local", "it is so").await.unwrap();
+    fixture.wait_until("attempts", async |fixture| attempt_count(fixture).await > 0).await;
+    fixture.wait_until("all findings released", async |fixture| fixture.query_i64(held).await == 0).await;
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM audit WHERE what = 'brake.approve'").await, 1);
     stop.cancel();
 }
 
-async fn one_hanging_goal_of_twenty_is_unknown_and_touches_no_other(scratch) {
-    let mut stage = stage(scratch, 1).await;
+async fn hung_goal_does_not_affect_others(scratch) {
+    let mut fixture = setup(scratch, 1).await;
     for number in 1..20 {
         let name = format!("goal-{number}");
-        stage.goal(&name, &NONE.replace("nothing-is-wrong", &name));
+        fixture.write_goal(&name, &ALWAYS_MET_GOAL.replace("nothing-is-wrong", &name));
     }
-    // It has a finding before it begins to hang.
-    stage.goal("never-ends", HANGING);
-    let stop = stage.run(quick()).await;
+    // The goal has a finding before it starts to hang.
+    fixture.write_goal("never-ends", HANGING_GOAL);
+    let stop = fixture.run(fast_settings()).await;
     let open = "SELECT count(*) FROM findings WHERE goal = 'never-ends' AND subject = 'key:x'";
-    stage.until("a finding", async |stage| stage.number(open).await == 1).await;
-    stage.repository("a/b", 1, 1).await;
-    stage
-        .until("unknown three times in a row", async |stage| {
-            let states = goals::states(stage.db()).await.unwrap();
-            let one = states.iter().find(|one| one.goal == "never-ends").unwrap();
-            let why = one.error.as_deref().unwrap_or_default();
-            one.failures >= 3 && one.state == GoalState::Unknown && why.contains("timed out")
+    fixture.wait_until("a finding", async |fixture| fixture.query_i64(open).await == 1).await;
+    fixture.repository("a/b", 1, 1).await;
+    fixture
+        .wait_until("unknown three times in a row", async |fixture| {
+            let states = goals::states(fixture.db()).await.unwrap();
+            let row = states.iter().find(|row| row.goal == "never-ends").unwrap();
+            let message = row.error.as_deref().unwrap_or_default();
+            row.failures >= 3 && row.state == GoalState::Unknown && message.contains("timed out")
         })
         .await;
-    assert_eq!(stage.number(open).await, 1, "not closed");
-    assert_eq!(stage.number("SELECT count(*) FROM findings").await, 1, "nothing opened");
-    assert_eq!(stage.number("SELECT count(*) FROM finding_history").await, 0, "nor closed and opened again");
-    // One that waited for it would not have a whole evaluation within a single one of its own.
-    // Not all within the same one: how many fit into two seconds is the machine's matter.
+    assert_eq!(fixture.query_i64(open).await, 1, "not closed");
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM findings").await, 1, "nothing opened");
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM finding_history").await, 0, "not closed and reopened");
+    // A blocked goal could not complete an evaluation within one run of the hung goal. The goals
+    // may use different runs, because the number that fit into two seconds depends on the machine.
     let during = "SELECT count(DISTINCT e.goal) FROM evaluations h, evaluations e \
                    WHERE h.goal = 'never-ends' AND h.error IS NOT NULL AND e.error IS NULL AND e.began_at > h.began_at \
                      AND e.began_at + e.took_ms < h.began_at + h.took_ms";
-    stage.until("each other while it hangs", async |stage| stage.number(during).await == 19).await;
-    let least = "SELECT min(n) FROM (SELECT count(*) AS n FROM evaluations WHERE error IS NULL \
+    fixture.wait_until("all other goals evaluated during a hang", async |fixture| fixture.query_i64(during).await == 19).await;
+    let min_evaluations = "SELECT min(n) FROM (SELECT count(*) AS n FROM evaluations WHERE error IS NULL \
                   AND goal <> 'never-ends' GROUP BY goal) AS each_goal";
-    let before = stage.number(least).await;
-    assert!(before >= 2, "only {before} evaluations of the slowest");
-    stage.until("all go on", async |stage| stage.number(least).await >= before + 2).await;
+    let before = fixture.query_i64(min_evaluations).await;
+    assert!(before >= 2, "the slowest goal has only {before} evaluations");
+    fixture.wait_until("further evaluations of all goals", async |fixture| fixture.query_i64(min_evaluations).await >= before + 2).await;
     for number in 1..20 {
-        assert_eq!(state(&stage, &format!("goal-{number}")).await, Some(GoalState::Met));
+        assert_eq!(goal_state(&fixture, &format!("goal-{number}")).await, Some(GoalState::Met));
     }
     stop.cancel();
 }
 
-async fn one_goal_is_never_evaluated_twice_at_once_however_long_it_takes(scratch) {
-    let mut stage = stage(scratch, 1).await;
-    stage.repository("a/b", 1, 1).await;
-    // It is due every second, and takes two.
-    stage.goal("never-ends", HANGING);
-    let stops = [stage.run(quick()).await, stage.run(quick()).await];
-    let many = "SELECT count(*) FROM evaluations WHERE goal = 'never-ends'";
-    stage.until("three evaluations", async |stage| stage.number(many).await >= 3).await;
-    // How long one took is counted from just before it asked for the time.
-    let at_once = "SELECT count(*) FROM evaluations a JOIN evaluations b ON b.goal = a.goal AND b.id > a.id \
+async fn evaluations_of_one_goal_never_overlap(scratch) {
+    let mut fixture = setup(scratch, 1).await;
+    fixture.repository("a/b", 1, 1).await;
+    // The goal is due every second and takes two seconds.
+    fixture.write_goal("never-ends", HANGING_GOAL);
+    let stops = [fixture.run(fast_settings()).await, fixture.run(fast_settings()).await];
+    let evaluations = "SELECT count(*) FROM evaluations WHERE goal = 'never-ends'";
+    fixture.wait_until("three evaluations", async |fixture| fixture.query_i64(evaluations).await >= 3).await;
+    // Allow slack, because timing starts just before the start time is queried.
+    let overlapping = "SELECT count(*) FROM evaluations a JOIN evaluations b ON b.goal = a.goal AND b.id > a.id \
                     WHERE b.began_at + 500 < a.began_at + a.took_ms AND a.began_at + 500 < b.began_at + b.took_ms";
-    assert_eq!(stage.number(at_once).await, 0);
+    assert_eq!(fixture.query_i64(overlapping).await, 0);
     stops.iter().for_each(tokio_util::sync::CancellationToken::cancel);
 }
 
-async fn a_repair_at_its_limit_hides_no_other_of_its_lane(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repository("a/b", 3, 2).await;
-    stage.repository("c/d", 3, 3).await;
-    stage.goal("copies-suffice", MISSING_COPIES);
-    limits::set(stage.db(), "re-replicate.in_flight", Some(1), "ann", "night").await.unwrap();
-    let stop = stage.run(quick()).await;
-    stage.until("an attempt", async |stage| attempts::live(stage.db()).await.unwrap().len() == 1).await;
-    stage.goal("copies-abound", FLOOD);
+async fn repair_at_limit_does_not_block_its_priority_class(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repository("a/b", 3, 2).await;
+    fixture.repository("c/d", 3, 3).await;
+    fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+    limits::set(fixture.db(), "re-replicate.in_flight", Some(1), "ann", "night").await.unwrap();
+    let stop = fixture.run(fast_settings()).await;
+    fixture.wait_until("an attempt", async |fixture| attempts::live(fixture.db()).await.unwrap().len() == 1).await;
+    fixture.write_goal("copies-abound", FLOOD_GOAL);
     let waits = "SELECT count(*) FROM findings WHERE state = 'ready' AND deferral->>'why' = 'repair_at_limit'";
-    stage.until("a flood at the limit", async |stage| stage.number(waits).await > 200).await;
-    // It is younger than all of them, and less urgent.
-    stage.goal("pushes-end", CALM);
-    stage
-        .until("the other repair", async |stage| {
-            attempts::live(stage.db()).await.unwrap().iter().any(|attempt| attempt.repair == "settle")
+    fixture.wait_until("a flood at the limit", async |fixture| fixture.query_i64(waits).await > 200).await;
+    // This finding is newer and less urgent than all the others.
+    fixture.write_goal("pushes-end", LOW_PRIORITY_GOAL);
+    fixture
+        .wait_until("the other repair", async |fixture| {
+            attempts::live(fixture.db()).await.unwrap().iter().any(|attempt| attempt.repair == "settle")
         })
         .await;
-    assert!(stage.number(waits).await > 200, "the flood waits on");
+    assert!(fixture.query_i64(waits).await > 200, "the flood is still waiting");
     stop.cancel();
 }
 
-async fn upkeep_alone_starts_nothing_while_another_controller_takes_in_a_flood(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repository("a/b", 3, 3).await;
-    stage.goal("copies-verified", UPKEEP);
-    stage.goal("copies-suffice", MISSING_COPIES);
-    let live = async |stage: &Stage, repair: &str| {
-        // For as long as this machine needs.
-        leases::acquire(stage.db(), "flood:another-goal", "another", 59_000).await.unwrap();
-        attempts::live(stage.db()).await.unwrap().iter().any(|attempt| attempt.repair == repair)
+async fn flood_suspends_only_maintenance(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repository("a/b", 3, 3).await;
+    fixture.write_goal("copies-verified", MAINTENANCE_GOAL);
+    fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+    let live = async |fixture: &ControllerFixture, repair: &str| {
+        // Renew the lease on every poll, however slow the machine is.
+        leases::acquire(fixture.db(), "flood:another-goal", "another", 59_000).await.unwrap();
+        attempts::live(fixture.db()).await.unwrap().iter().any(|attempt| attempt.repair == repair)
     };
-    assert!(!live(&stage, "verify").await);
-    let stop = stage.run(quick()).await;
+    assert!(!live(&fixture, "verify").await);
+    let stop = fixture.run(fast_settings()).await;
     let ready = "SELECT count(*) FROM findings WHERE repair = 'verify'";
-    stage.until("upkeep waits", async |stage| !live(stage, "verify").await && stage.number(ready).await == 3).await;
-    stage.repository("c/d", 3, 2).await;
-    stage.until("a new copy", async |stage| live(stage, "re-replicate").await).await;
-    let rounds = stage.rounds();
-    stage.until("no upkeep", async |stage| !live(stage, "verify").await && stage.rounds() > rounds + 20).await;
-    leases::release(stage.db(), "flood:another-goal", "another").await.unwrap();
+    fixture.wait_until("waiting maintenance findings", async |fixture| !live(fixture, "verify").await && fixture.query_i64(ready).await == 3).await;
+    fixture.repository("c/d", 3, 2).await;
+    fixture.wait_until("a re-replication", async |fixture| live(fixture, "re-replicate").await).await;
+    let rounds = fixture.rounds();
+    fixture.wait_until("rounds without maintenance", async |fixture| !live(fixture, "verify").await && fixture.rounds() > rounds + 20).await;
+    leases::release(fixture.db(), "flood:another-goal", "another").await.unwrap();
     let verifying = "SELECT count(*) FROM attempts WHERE repair = 'verify'";
-    stage.until("upkeep goes on", async |stage| stage.number(verifying).await > 0).await;
+    fixture.wait_until("maintenance to resume", async |fixture| fixture.query_i64(verifying).await > 0).await;
     stop.cancel();
 }
 
-async fn a_flood_has_a_lease_while_it_is_written_and_a_backlog_that_stays_has_none(scratch) {
-    let mut stage = stage(scratch, 1).await;
-    stage.write("CREATE TABLE given_back (name TEXT)").await;
-    stage.write(stage.db().engine().text(
+async fn flood_lease_is_not_taken_for_persistent_backlog(scratch) {
+    let mut fixture = setup(scratch, 1).await;
+    fixture.execute("CREATE TABLE given_back (name TEXT)").await;
+    fixture.execute(fixture.db().engine().sql(
         "CREATE TRIGGER noted AFTER DELETE ON leases BEGIN INSERT INTO given_back VALUES (old.name); END",
         "CREATE RULE noted AS ON DELETE TO leases DO ALSO INSERT INTO given_back VALUES (old.name)",
     )).await;
-    let once = FLOOD.replace("* * * * * *", "0 0 0 29 2 *").replace("brake: none", "brake: 1\n-- max-rows: 100\n-- timeout: 80s");
-    stage.goal("copies-abound", &once.replace("i < 1000", "i < 50100"));
-    let stop = stage.run(quick()).await;
+    let once = FLOOD_GOAL.replace("* * * * * *", "0 0 0 29 2 *").replace("brake: none", "brake: 1\n-- max-rows: 100\n-- timeout: 80s");
+    fixture.write_goal("copies-abound", &once.replace("i < 1000", "i < 50100"));
+    let stop = fixture.run(fast_settings()).await;
     let floods = "SELECT count(*) FROM given_back WHERE name = 'flood:copies-abound'";
-    let turns = "SELECT count(*) FROM given_back WHERE name = 'goal:copies-abound'";
-    stage.until("evaluated", async |stage| stage.number(turns).await == 1).await;
-    assert_eq!(stage.number(floods).await, 1);
-    stage.nudge.evaluate(None);
-    stage.until("evaluated again", async |stage| stage.number(turns).await == 2).await;
-    assert_eq!(stage.number("SELECT count(*) FROM evaluations WHERE error IS NULL").await, 2);
-    assert_eq!(stage.number(floods).await, 1);
+    let runs = "SELECT count(*) FROM given_back WHERE name = 'goal:copies-abound'";
+    fixture.wait_until("evaluated", async |fixture| fixture.query_i64(runs).await == 1).await;
+    assert_eq!(fixture.query_i64(floods).await, 1);
+    fixture.trigger.evaluate(None);
+    fixture.wait_until("evaluated again", async |fixture| fixture.query_i64(runs).await == 2).await;
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM evaluations WHERE error IS NULL").await, 2);
+    assert_eq!(fixture.query_i64(floods).await, 1);
     stop.cancel();
 }
 
-// Case 24: all seem down to a controller that is itself cut off.
-async fn a_controller_that_hears_nobody_any_more_is_blind_and_starts_nothing(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repository("a/b", 3, 3).await;
-    stage.goal("copies-count", COUNTING);
-    let stop = stage.run(quick()).await;
-    stage.until("met", async |stage| state(stage, "copies-count").await == Some(GoalState::Met)).await;
-    stage.until("no start brake", async |stage| brake(stage, "start").await.is_none_or(|one| !one.holds)).await;
+// Case 24: a partitioned controller sees every fileserver as down.
+async fn partitioned_controller_starts_no_repairs(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repository("a/b", 3, 3).await;
+    fixture.write_goal("copies-count", COUNTABLE_REPLICAS_GOAL);
+    let stop = fixture.run(fast_settings()).await;
+    fixture.wait_until("met", async |fixture| goal_state(fixture, "copies-count").await == Some(GoalState::Met)).await;
+    fixture.wait_until("the startup breaker to reset", async |fixture| find_breaker(fixture, "start").await.is_none_or(|row| !row.tripped)).await;
     for number in 1..=4 {
-        stage.kill(&format!("fs-{number}"));
+        fixture.kill(&format!("fs-{number}"));
     }
-    stage.until("blind", async |stage| brake(stage, BLIND).await.is_some_and(|one| one.holds)).await;
-    stage
-        .until("its findings held", async |stage| {
-            stage.number("SELECT count(*) FROM findings WHERE state = 'held'").await == 1
+    fixture.wait_until("blind", async |fixture| find_breaker(fixture, PARTITIONED).await.is_some_and(|row| row.tripped)).await;
+    fixture
+        .wait_until("held findings", async |fixture| {
+            fixture.query_i64("SELECT count(*) FROM findings WHERE state = 'held'").await == 1
         })
         .await;
-    let rounds = stage.rounds();
-    stage.until("many more rounds", async |stage| stage.rounds() > rounds + 20).await;
-    assert_eq!(attempted(&stage).await, 0);
+    let rounds = fixture.rounds();
+    fixture.wait_until("further rounds", async |fixture| fixture.rounds() > rounds + 20).await;
+    assert_eq!(attempt_count(&fixture).await, 0);
     for number in 1..=4 {
-        stage.revive(&format!("fs-{number}"));
+        fixture.revive(&format!("fs-{number}"));
     }
-    stage.until("met again", async |stage| state(stage, "copies-count").await == Some(GoalState::Met)).await;
-    assert_eq!(attempted(&stage).await, 0, "nothing was moved because of it");
+    fixture.wait_until("met again", async |fixture| goal_state(fixture, "copies-count").await == Some(GoalState::Met)).await;
+    assert_eq!(attempt_count(&fixture).await, 0, "the partition moved no replicas");
     stop.cancel();
 }
 
-async fn nothing_starts_between_the_return_of_a_rack_and_the_evaluation_that_sees_it(scratch) {
-    let mut stage = stage(scratch, 6).await;
-    stage.write("UPDATE fileservers SET rack_id = (SELECT id FROM racks WHERE name = 'rack-1') WHERE name = 'fs-6'").await;
-    stage.repository("a/b", 3, 3).await;
-    stage.goal("copies-count", &COUNTING.replace("* * * * * *", "0 0 0 29 2 *"));
-    let stop = stage.run(quick()).await;
-    stage.until("met", async |stage| state(stage, "copies-count").await == Some(GoalState::Met)).await;
-    let counting = async |stage: &Stage| stage.number("SELECT count(*) FROM fileservers WHERE counts").await;
-    let holds = async |stage: &Stage| brake(stage, "rack:rack-1").await.is_some_and(|one| one.holds);
-    stage.kill("fs-1");
-    stage.kill("fs-6");
-    stage.until("beyond their grace", async |stage| counting(stage).await == 4 && holds(stage).await).await;
-    stage.nudge.evaluate(None);
+async fn returned_rack_blocks_repairs_until_next_evaluation(scratch) {
+    let mut fixture = setup(scratch, 6).await;
+    fixture.execute("UPDATE fileservers SET rack_id = (SELECT id FROM racks WHERE name = 'rack-1') WHERE name = 'fs-6'").await;
+    fixture.repository("a/b", 3, 3).await;
+    fixture.write_goal("copies-count", &COUNTABLE_REPLICAS_GOAL.replace("* * * * * *", "0 0 0 29 2 *"));
+    let stop = fixture.run(fast_settings()).await;
+    fixture.wait_until("met", async |fixture| goal_state(fixture, "copies-count").await == Some(GoalState::Met)).await;
+    let counting = async |fixture: &ControllerFixture| fixture.query_i64("SELECT count(*) FROM fileservers WHERE counts").await;
+    let is_tripped = async |fixture: &ControllerFixture| find_breaker(fixture, "rack:rack-1").await.is_some_and(|row| row.tripped);
+    fixture.kill("fs-1");
+    fixture.kill("fs-6");
+    fixture.wait_until("the end of the grace period", async |fixture| counting(fixture).await == 4 && is_tripped(fixture).await).await;
+    fixture.trigger.evaluate(None);
     let held = "SELECT count(*) FROM findings WHERE held_by = 'rack:rack-1'";
-    stage.until("held", async |stage| stage.number(held).await == 1).await;
-    stage.revive("fs-1");
-    stage.revive("fs-6");
-    let lingers = async |stage: &Stage| brake(stage, "rack:rack-1").await.is_some_and(|one| one.lingers());
-    stage.until("back", async |stage| counting(stage).await == 6 && lingers(stage).await).await;
-    // As most of a large rack's findings are: no round has come to them.
-    stage.write("UPDATE findings SET state = 'ready', held_by = NULL, deferral = NULL").await;
-    stage.until("held again", async |stage| stage.number(held).await == 1).await;
-    stage.write("UPDATE goal_states SET finished_at = finished_at - 60000").await;
-    stage.write("UPDATE brakes SET clear_since = clear_since - 60000").await;
-    let rounds = stage.rounds();
-    stage.until("many more rounds", async |stage| stage.rounds() > rounds + 20).await;
-    assert!(holds(&stage).await, "a minute later");
-    stage.nudge.evaluate(None);
-    stage.until("it lets go", async |stage| !holds(stage).await).await;
-    assert_eq!(attempted(&stage).await, 0);
+    fixture.wait_until("held", async |fixture| fixture.query_i64(held).await == 1).await;
+    fixture.revive("fs-1");
+    fixture.revive("fs-6");
+    let is_resetting = async |fixture: &ControllerFixture| find_breaker(fixture, "rack:rack-1").await.is_some_and(|row| row.is_resetting());
+    fixture.wait_until("back", async |fixture| counting(fixture).await == 6 && is_resetting(fixture).await).await;
+    // Simulate a finding that no round has reached yet, like most of a large rack's.
+    fixture.execute("UPDATE findings SET state = 'ready', held_by = NULL, deferral = NULL").await;
+    fixture.wait_until("held again", async |fixture| fixture.query_i64(held).await == 1).await;
+    fixture.execute("UPDATE goal_states SET finished_at = finished_at - 60000").await;
+    fixture.execute("UPDATE brakes SET clear_since = clear_since - 60000").await;
+    let rounds = fixture.rounds();
+    fixture.wait_until("further rounds", async |fixture| fixture.rounds() > rounds + 20).await;
+    assert!(is_tripped(&fixture).await, "still tripped a minute later");
+    fixture.trigger.evaluate(None);
+    fixture.wait_until("the breaker to reset", async |fixture| !is_tripped(fixture).await).await;
+    assert_eq!(attempt_count(&fixture).await, 0);
     stop.cancel();
 }
 
-// `trued up` with four agents, one a rack: one death is never held.
-async fn the_death_of_one_of_four_is_repaired_without_a_brake(scratch) {
-    let mut stage = stage(scratch, 4).await;
+// As in `trued up`, with four agents in four racks: one failure never trips a breaker.
+async fn single_failure_is_repaired_without_breaker(scratch) {
+    let mut fixture = setup(scratch, 4).await;
     for number in 0..5 {
-        stage.repository(&format!("r/{number}"), 3, 3).await;
+        fixture.repository(&format!("r/{number}"), 3, 3).await;
     }
-    stage.goal("copies-count", &COUNTING.replace("-- brake: none\n", "-- brake: 1\n"));
-    let stop = stage.run(quick()).await;
-    stage.until("met", async |stage| state(stage, "copies-count").await == Some(GoalState::Met)).await;
-    stage.kill("fs-2");
-    stage.until("attempts", async |stage| attempted(stage).await > 0).await;
-    assert_eq!(stage.number("SELECT count(*) FROM brakes WHERE holds AND name <> 'start'").await, 0);
+    fixture.write_goal("copies-count", &COUNTABLE_REPLICAS_GOAL.replace("-- brake: none\n", "-- brake: 1\n"));
+    let stop = fixture.run(fast_settings()).await;
+    fixture.wait_until("met", async |fixture| goal_state(fixture, "copies-count").await == Some(GoalState::Met)).await;
+    fixture.kill("fs-2");
+    fixture.wait_until("attempts", async |fixture| attempt_count(fixture).await > 0).await;
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM brakes WHERE holds AND name <> 'start'").await, 0);
     stop.cancel();
 }
 
-// Case 5: a blip makes no copy, and is over soon after it is over.
-async fn a_fileserver_that_is_silent_for_a_blip_is_not_copied_away_from(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repository("a/b", 3, 3).await;
-    stage.goal("copies-count", COUNTING);
-    let stop = stage.run(Settings { grace: Duration::from_mins(30), ..quick() }).await;
-    stage.until("met", async |stage| state(stage, "copies-count").await == Some(GoalState::Met)).await;
-    stage.kill("fs-2");
-    stage.until("offline", async |stage| health(stage, 1).await == Health::Offline).await;
+// Case 5: a brief outage causes no re-replication and clears quickly.
+async fn brief_outage_causes_no_replication(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repository("a/b", 3, 3).await;
+    fixture.write_goal("copies-count", COUNTABLE_REPLICAS_GOAL);
+    let stop = fixture.run(ControllerSettings { grace_period: Duration::from_mins(30), ..fast_settings() }).await;
+    fixture.wait_until("met", async |fixture| goal_state(fixture, "copies-count").await == Some(GoalState::Met)).await;
+    fixture.kill("fs-2");
+    fixture.wait_until("offline", async |fixture| health(fixture, 1).await == Health::Offline).await;
     let evaluated = "SELECT count(*) FROM evaluations";
-    let before = stage.number(evaluated).await;
-    stage.until("looked at meanwhile", async |stage| stage.number(evaluated).await >= before + 3).await;
-    stage.revive("fs-2");
-    stage.until("in service", async |stage| health(stage, 1).await == Health::Online).await;
-    assert_eq!(attempted(&stage).await, 0);
-    assert_eq!(stage.number("SELECT count(*) FROM fileservers WHERE counts").await, 4);
+    let before = fixture.query_i64(evaluated).await;
+    fixture.wait_until("evaluations during the outage", async |fixture| fixture.query_i64(evaluated).await >= before + 3).await;
+    fixture.revive("fs-2");
+    fixture.wait_until("the fileserver back online", async |fixture| health(fixture, 1).await == Health::Online).await;
+    assert_eq!(attempt_count(&fixture).await, 0);
+    assert_eq!(fixture.query_i64("SELECT count(*) FROM fileservers WHERE counts").await, 4);
     stop.cancel();
 }
 
-// Case 18: copies were queued for a volume that was not mounted.
-async fn a_fileserver_whose_disk_is_not_there_is_no_destination_and_it_is_said_why(scratch) {
-    let mut stage = stage(scratch, 3).await;
-    stage.repository("a/b", 3, 2).await;
-    stage.trouble("fs-3", "nothing is mounted at its root");
-    let stop = stage.run(Settings { grace: Duration::from_mins(30), ..quick() }).await;
-    stage.until("offline", async |stage| health(stage, 2).await == Health::Offline).await;
-    stage.goal("copies-suffice", MISSING_COPIES);
+// Case 18: replication was queued to an unmounted volume.
+async fn unmounted_fileserver_is_not_a_destination(scratch) {
+    let mut fixture = setup(scratch, 3).await;
+    fixture.repository("a/b", 3, 2).await;
+    fixture.report_problem("fs-3", "nothing is mounted at its root");
+    let stop = fixture.run(ControllerSettings { grace_period: Duration::from_mins(30), ..fast_settings() }).await;
+    fixture.wait_until("offline", async |fixture| health(fixture, 2).await == Health::Offline).await;
+    fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
     let waits = "SELECT count(*) FROM findings WHERE deferral->>'why' = 'no_destination'";
-    stage.until("no place for it", async |stage| stage.number(waits).await == 1).await;
-    let id = stage.number("SELECT id FROM findings").await;
-    let open = report::work::finding(stage.db(), id).await.unwrap().unwrap().open.unwrap();
-    let why = open.waits.unwrap_or_default();
-    assert!(why.starts_with("no fileserver may take the copy") && why.contains("1 not online"), "{why}");
-    assert_eq!(attempted(&stage).await, 0);
+    fixture.wait_until("a no-destination deferral", async |fixture| fixture.query_i64(waits).await == 1).await;
+    let id = fixture.query_i64("SELECT id FROM findings").await;
+    let open = report::activity::finding(fixture.db(), id).await.unwrap().unwrap().open.unwrap();
+    let message = open.wait_reason.unwrap_or_default();
+    assert!(message.starts_with("no fileserver may take the copy") && message.contains("1 not online"), "{message}");
+    assert_eq!(attempt_count(&fixture).await, 0);
     stop.cancel();
 }
 
-// A fileserver that is lost, returns and is lost again leaves the same traces as two goals that contradict.
-async fn a_copy_that_is_lost_twice_in_a_day_is_made_twice(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repository("a/b", 3, 2).await;
-    stage.write(MOVES).await;
-    stage.write("DELETE FROM attempt_history WHERE id = 903").await;
-    stage.goal("copies-suffice", MISSING_COPIES);
-    let stop = stage.run(quick()).await;
-    stage.until("an attempt", async |stage| !attempts::live(stage.db()).await.unwrap().is_empty()).await;
+// A fileserver that fails, returns and fails again leaves the same history as two conflicting
+// goals.
+async fn replica_lost_twice_is_rebuilt_twice(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repository("a/b", 3, 2).await;
+    fixture.execute(INSERT_MOVES).await;
+    fixture.execute("DELETE FROM attempt_history WHERE id = 903").await;
+    fixture.write_goal("copies-suffice", MISSING_REPLICAS_GOAL);
+    let stop = fixture.run(fast_settings()).await;
+    fixture.wait_until("an attempt", async |fixture| !attempts::live(fixture.db()).await.unwrap().is_empty()).await;
     stop.cancel();
 }
 
-async fn goals_that_undo_each_other_come_to_rest_with_a_copy_too_many(scratch) {
-    let mut stage = stage(scratch, 4).await;
-    stage.repository("a/b", 3, 4).await;
-    stage.write("UPDATE replicas SET verified_at = 1").await;
-    stage.write(MOVES).await;
-    stage.goal("copies-excess", EXCESS);
-    let stop = stage.run(quick()).await;
+async fn oscillating_goals_stop_with_extra_replica(scratch) {
+    let mut fixture = setup(scratch, 4).await;
+    fixture.repository("a/b", 3, 4).await;
+    fixture.execute("UPDATE replicas SET verified_at = 1").await;
+    fixture.execute(INSERT_MOVES).await;
+    fixture.write_goal("copies-excess", EXCESS_GOAL);
+    let stop = fixture.run(fast_settings()).await;
     let stuck = "SELECT count(*) FROM findings WHERE state = 'stuck'";
-    stage.until("stuck", async |stage| stage.number(stuck).await == 1).await;
-    assert!(attempts::live(stage.db()).await.unwrap().is_empty());
-    let id = stage.number("SELECT id FROM findings").await;
-    let open = report::work::finding(stage.db(), id).await.unwrap().unwrap().open.unwrap();
-    let why = "stuck: goal copies-suffice undoes what its repair does, and it undoes that again";
-    assert_eq!((open.goal.as_str(), open.waits.as_deref()), ("copies-excess", Some(why)));
+    fixture.wait_until("stuck", async |fixture| fixture.query_i64(stuck).await == 1).await;
+    assert!(attempts::live(fixture.db()).await.unwrap().is_empty());
+    let id = fixture.query_i64("SELECT id FROM findings").await;
+    let open = report::activity::finding(fixture.db(), id).await.unwrap().unwrap().open.unwrap();
+    let message = "stuck: goal copies-suffice undoes what its repair does, and it undoes that again";
+    assert_eq!((open.goal.as_str(), open.wait_reason.as_deref()), ("copies-excess", Some(message)));
     stop.cancel();
 }
 }

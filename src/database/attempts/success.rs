@@ -1,53 +1,57 @@
-//! The ending that most attempts have, in one statement for many where the engine can do that.
+//! Batched completion of successful attempts on PostgreSQL.
 //!
-//! PostgreSQL deletes, moves the findings on, gives write locks back and keeps the history in one round trip and one
-//! commit, for all attempts that ended while the commit before was under way; a transaction of six statements took eight
-//! round trips for each. Other endings are rarer, and go the long way.
-use crate::database::server::Server;
-use crate::database::values::{Ids, Words};
-use crate::database::{Doing, Result};
+//! One statement deletes the attempts, updates their findings, releases write locks and writes
+//! history, for all attempts that finished during the previous commit. The general path takes six
+//! statements and eight round trips per attempt, and is used for the rarer outcomes.
+use crate::database::postgres::PostgresBackend;
+use crate::database::values::{Ids, Strings};
+use crate::database::{SqlContext, Result};
 use crate::model::finding::{Deferral, FindingState};
 use crate::model::id::AttemptId;
 use sqlx::types::Json;
 use std::collections::BTreeSet;
 
-/// One attempt that succeeded.
+/// A successful attempt that has yet to be recorded.
 #[derive(Debug, Clone)]
-pub(crate) struct Success {
+pub(crate) struct SucceededAttempt {
     pub(super) id: AttemptId,
     pub(super) epoch: i64,
     pub(super) message: String,
     pub(super) bytes: i64,
 }
 
-/// Ends an attempt as succeeded: its finding waits for the next evaluation. `false`: it was not running under this epoch.
-pub(super) async fn succeed(server: &Server, one: &Success) -> Result<bool> {
-    let together = |many: Vec<Success>| async move {
-        // One that was handed back and claimed again may come under both of its epochs: then each writes for itself.
-        if many.iter().map(|one| one.id).collect::<BTreeSet<_>>().len() < many.len() {
+/// Records an attempt as succeeded; its finding then waits for the next evaluation. Returns `false`
+/// if the attempt is not running under this epoch.
+pub(super) async fn succeed(server: &PostgresBackend, attempt: &SucceededAttempt) -> Result<bool> {
+    let write_batch = |batch: Vec<SucceededAttempt>| async move {
+        // An attempt that was requeued and claimed again may appear under both epochs. Fall back to
+        // individual writes.
+        if batch.iter().map(|attempt| attempt.id).collect::<BTreeSet<_>>().len() < batch.len() {
             return None;
         }
-        let kept = keep(server, &many).await.ok()?;
-        Some(many.iter().map(|one| kept.contains(&(one.id, one.epoch))).collect())
+        let recorded = record_batch(server, &batch).await.ok()?;
+        Some(batch.iter().map(|attempt| recorded.contains(&(attempt.id, attempt.epoch))).collect())
     };
-    match server.successes().write(one.clone(), together).await {
+    match server.success_batcher().write(attempt.clone(), write_batch).await {
         Some(true) => Ok(true),
-        // One of the others may have been in the way; and whoever wrote for all may have done so unheard.
-        None => Ok(keep(server, std::slice::from_ref(one)).await?.contains(&(one.id, one.epoch))),
+        // The batch may have failed because of another entry, or may have committed without
+        // reporting a result.
+        None => Ok(record_batch(server, std::slice::from_ref(attempt)).await?.contains(&(attempt.id, attempt.epoch))),
         Some(false) => Ok(false),
     }
 }
 
-/// Ends those that still run under their epochs, and says which. No attempt is among them twice.
-async fn keep(server: &Server, many: &[Success]) -> Result<BTreeSet<(AttemptId, i64)>> {
-    let ids = Ids(many.iter().map(|one| one.id.0).collect());
-    let epochs = Ids(many.iter().map(|one| one.epoch).collect());
-    let bytes = Ids(many.iter().map(|one| one.bytes).collect());
-    let messages = Words(many.iter().map(|one| one.message.clone()).collect());
-    let leash = server.leash();
-    // Everything is looked up by its number, whatever the planner believes of how many there are; and only repositories
-    // whose attempts asked for a write lock are looked up for one.
-    let kept = leash.hold(async {
+/// Completes the attempts that are still running under their epochs and returns them. Attempt IDs
+/// must be unique.
+async fn record_batch(server: &PostgresBackend, batch: &[SucceededAttempt]) -> Result<BTreeSet<(AttemptId, i64)>> {
+    let ids = Ids(batch.iter().map(|attempt| attempt.id.0).collect());
+    let epochs = Ids(batch.iter().map(|attempt| attempt.epoch).collect());
+    let bytes = Ids(batch.iter().map(|attempt| attempt.bytes).collect());
+    let messages = Strings(batch.iter().map(|attempt| attempt.message.clone()).collect());
+    let handle = server.pool_handle();
+    // Forces lookups by ID regardless of planner estimates. Reads only the repositories whose
+    // attempts requested a write lock.
+    let recorded = handle.run(async {
         sqlx::query_as(
             "/* attempts::succeed, postgres */ WITH at AS MATERIALIZED (SELECT now FROM clock), \
              ended AS (DELETE FROM attempts a WHERE a.id = ANY($1) AND a.state || '' = 'running' \
@@ -72,8 +76,8 @@ async fn keep(server: &Server, many: &[Success]) -> Result<BTreeSet<(AttemptId, 
         .bind(&messages)
         .bind(FindingState::Waiting.as_str())
         .bind(Json(Deferral::CoolingDown { until: None }))
-        .fetch_all(leash.pool())
+        .fetch_all(handle.pool())
         .await
     });
-    Ok(kept.await.doing("ending attempts")?.into_iter().collect())
+    Ok(recorded.await.sql_context("finishing attempts")?.into_iter().collect())
 }

@@ -1,42 +1,44 @@
-//! What lost fileservers held is forgotten as others suffice.
-use super::{LOOKED_AT, held_page};
-use crate::database::purges::bury;
+//! Deletes the replica rows of lost fileservers once they have been replaced.
+use super::{BATCH_SIZE, repositories_page};
+use crate::database::purges::tombstone_if_empty;
 use crate::database::transaction::{Tx, retrying, within};
 use crate::database::values::Ids;
-use crate::database::{Database, Doing, Result, on, repositories};
+use crate::database::{Database, SqlContext, Result, on, repositories};
 use crate::model::id::{FileserverId, RepositoryId};
 use std::collections::BTreeSet;
 
-/// Forgets replicas of lost fileservers, of repositories above `after`: each only if as many as are wanted stand
-/// elsewhere, live, in sync, verified, on fileservers that count and are online, or if the repository was removed.
-/// Returns how many went, and where to go on; none: from the beginning.
+/// Deletes replica rows of lost fileservers for one batch of repositories with IDs above `after`. A
+/// row is deleted only if the repository was removed, or if its replication factor is met by live,
+/// in-sync, verified replicas on countable online fileservers. Returns the number deleted and the
+/// next cursor (`None` to start over).
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn forget_lost(db: &Database, after: RepositoryId) -> Result<(u64, Option<RepositoryId>)> {
+/// Fails on a database error.
+pub async fn delete_lost_replicas(db: &Database, after: RepositoryId) -> Result<(u64, Option<RepositoryId>)> {
     let lost: Vec<FileserverId> = on!(db, p => sqlx::query_scalar(
         "/* drains::lost */ SELECT id FROM fileservers WHERE lost_at IS NOT NULL AND intent = 'evacuate'",
     )
     .fetch_all(p).await)
-    .doing("looking for lost fileservers")?;
-    // Each by itself: asked for all at once, every replica there is was read, and mostly none is lost.
-    let mut held = BTreeSet::new();
+    .sql_context("listing lost fileservers")?;
+    // Query each fileserver separately: a single query scanned all replicas, even though usually no
+    // fileserver is lost.
+    let mut stored = BTreeSet::new();
     for id in lost {
-        held.extend(held_page(db, id, after).await?);
+        stored.extend(repositories_page(db, id, after).await?);
     }
-    let most = usize::try_from(LOOKED_AT).unwrap_or(usize::MAX);
-    let window: Vec<RepositoryId> = held.into_iter().take(most).collect();
+    let batch_size = usize::try_from(BATCH_SIZE).unwrap_or(usize::MAX);
+    let window: Vec<RepositoryId> = stored.into_iter().take(batch_size).collect();
     let Some(end) = window.last().copied() else { return Ok((0, None)) };
-    let ids = may_go(db, &Ids(window.iter().map(|id| id.0).collect())).await?;
-    let gone = if ids.0.is_empty() { 0 } else { retrying!(try_forget(db, &ids).await)? };
-    Ok((gone, (window.len() >= most).then_some(end)))
+    let ids = select_deletable(db, &Ids(window.iter().map(|id| id.0).collect())).await?;
+    let deleted = if ids.0.is_empty() { 0 } else { retrying!(try_delete(db, &ids).await)? };
+    Ok((deleted, (window.len() >= batch_size).then_some(end)))
 }
 
-/// Of these repositories, those of which a copy may be forgotten, as it seems without their locks. Until others suffice, which
-/// takes days after a large loss, that is hardly any: were all locked at each look, every push there would wait for it, and
-/// each lock is a row that is written.
-async fn may_go(db: &Database, ids: &Ids) -> Result<Ids> {
-    let text = db.engine().text(
+/// Selects, without locking, the repositories whose lost replica appears deletable. After a large
+/// loss few qualify for days. Locking them all on every pass would delay pushes and write a row per
+/// lock.
+async fn select_deletable(db: &Database, ids: &Ids) -> Result<Ids> {
+    let sql = db.engine().sql(
         "/* drains::may_go, sqlite */ SELECT p.id FROM repositories p WHERE p.id IN (SELECT value FROM json_each($1)) \
             AND (p.removed_at IS NOT NULL \
               OR p.wanted <= (SELECT count(*) FROM replicas o JOIN fileservers g ON g.id = o.fileserver_id \
@@ -48,15 +50,15 @@ async fn may_go(db: &Database, ids: &Ids) -> Result<Ids> {
                       WHERE o.repository_id = p.id AND o.state = 'live' AND o.in_sync AND o.verified_at IS NOT NULL \
                         AND g.counts AND g.health = 'online'))",
     );
-    on!(db, p => sqlx::query_scalar(text).bind(ids).fetch_all(p).await)
-        .doing("looking which replicas of lost fileservers are not needed")
+    on!(db, p => sqlx::query_scalar(sql).bind(ids).fetch_all(p).await)
+        .sql_context("selecting replaced replicas of lost fileservers")
         .map(Ids)
 }
 
-async fn try_forget(db: &Database, ids: &Ids) -> Result<u64> {
+async fn try_delete(db: &Database, ids: &Ids) -> Result<u64> {
     let mut tx = Tx::begin(db).await?;
     repositories::lock_all(&mut tx, ids).await?;
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* drains::forget, sqlite */ DELETE FROM replicas WHERE repository_id IN (SELECT value FROM json_each($1)) \
             AND fileserver_id IN (SELECT id FROM fileservers WHERE lost_at IS NOT NULL AND intent = 'evacuate' AND health <> 'online') \
             AND (EXISTS (SELECT 1 FROM repositories p WHERE p.id = replicas.repository_id AND p.removed_at IS NOT NULL) \
@@ -74,29 +76,29 @@ async fn try_forget(db: &Database, ids: &Ids) -> Result<u64> {
                         AND g.counts AND g.health = 'online') \
                  >= (SELECT p.wanted FROM repositories p WHERE p.id = replicas.repository_id)))",
     );
-    let gone =
-        within!(&mut tx, c => sqlx::query(text).bind(ids).execute(c).await.map(|done| done.rows_affected()))
-            .doing("forgetting replicas of lost fileservers")?;
-    if gone > 0 {
-        bury_emptied(&mut tx, ids).await?;
+    let deleted =
+        within!(&mut tx, c => sqlx::query(sql).bind(ids).execute(c).await.map(|result| result.rows_affected()))
+            .sql_context("deleting replicas of lost fileservers")?;
+    if deleted > 0 {
+        tombstone_empty_repositories(&mut tx, ids).await?;
     }
     tx.commit().await?;
-    Ok(gone)
+    Ok(deleted)
 }
 
-/// Of a removed repository whose last replica was forgotten a tombstone stays, as after a purge.
-async fn bury_emptied(tx: &mut Tx, ids: &Ids) -> Result<()> {
-    let text = tx.engine().text(
+/// Replaces removed repositories that have no replicas left with tombstones, as a purge does.
+async fn tombstone_empty_repositories(tx: &mut Tx, ids: &Ids) -> Result<()> {
+    let sql = tx.engine().sql(
         "/* drains::emptied, sqlite */ SELECT p.id FROM repositories p WHERE p.id IN (SELECT value FROM json_each($1)) \
             AND p.removed_at IS NOT NULL AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = p.id)",
         "/* drains::emptied, postgres */ SELECT p.id FROM repositories p WHERE p.id = ANY($1) \
             AND p.removed_at IS NOT NULL AND NOT EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = p.id)",
     );
     let emptied: Vec<RepositoryId> =
-        within!(&mut *tx, c => sqlx::query_scalar(text).bind(ids).fetch_all(c).await)
-            .doing("looking for removed repositories without a replica")?;
+        within!(&mut *tx, c => sqlx::query_scalar(sql).bind(ids).fetch_all(c).await)
+            .sql_context("selecting removed repositories without replicas")?;
     for id in emptied {
-        bury(tx, id).await?;
+        tombstone_if_empty(tx, id).await?;
     }
     Ok(())
 }

@@ -1,193 +1,199 @@
-//! The merge of one evaluation's rows into the open findings.
+//! Merges the rows of one evaluation into the open findings.
 //!
-//! Rows are collected in a temporary table, outside of any lock on what others use, and
-//! merged as a set in one transaction: whoever looks sees the findings before or after,
-//! never half. What did not change is not written. Only a flood of new ones opens in two steps: see `opening`.
+//! Rows are collected in a temporary table without locking shared data, then merged atomically in
+//! one transaction. Unchanged findings are not written. A very large set of new findings is opened
+//! in two steps; see `opening`.
 use crate::database::transaction::Tx;
 use crate::database::{Database, DatabaseError, Result};
 use crate::model::Millis;
-use crate::model::brake::Bound;
-use crate::model::finding::Exception;
+use crate::model::circuit_breaker::BreakerThreshold;
+use crate::model::finding::Violation;
 use crate::model::goal::SubjectKind;
 use crate::model::id::EvaluationId;
 use tokio::sync::OwnedSemaphorePermit;
 
-mod braking;
+mod breakers;
 mod incoming;
 mod opening;
-mod set;
+mod apply;
 
-pub use opening::FLOOD;
+pub use opening::FLOOD_THRESHOLD;
 
-/// What the merge needs to know of a goal.
+/// Goal settings and evaluation metadata needed for a merge.
 #[derive(Debug, Clone, PartialEq)]
-pub struct MergeInto {
-    /// The goal.
+pub struct MergeParams {
+    /// Goal name.
     pub goal: String,
-    /// Digest of the text that was evaluated; after a `+`, one of the values that are set over the file's.
+    /// Digest of the evaluated definition, followed by `+` and a digest of its overrides if there
+    /// are any.
     pub digest: String,
-    /// What its rows are about.
+    /// The kind of subject that the goal returns.
     pub subject: SubjectKind,
-    /// Its repair; none: listed only (observe mode too).
+    /// The goal's repair, or `None` if it only reports, as in observe mode.
     pub repair: Option<String>,
-    /// Whether its findings go to the lane of last copies.
-    pub last_copies: bool,
-    /// When the evaluation began, by the database's clock.
+    /// Whether findings go to the last-replica priority class.
+    pub last_replicas: bool,
+    /// Start time of the evaluation, by the database clock.
     pub began_at: Millis,
-    /// So much older than that its rows may be: those of a goal over suspects are as old as these.
+    /// How much older than `began_at` the rows may be. Rows derived from the candidates table are
+    /// as old as its last refresh.
     pub lag_ms: Millis,
-    /// Backoff after an ineffective attempt, by their number from 1: milliseconds.
+    /// Backoff in milliseconds after the first, second and later ineffective attempts.
     pub backoff_ms: Vec<Millis>,
     /// Ineffective attempts after which a finding is stuck.
     pub stuck_after: i32,
-    /// Findings that are kept (`max-rows`). Of rows past it only those are kept that are findings already, so that
-    /// the set stands whatever the order in which an engine returns them.
-    pub most: i64,
-    /// Evaluations in a row that must return a subject before its repair may start; 1: the first one does.
-    pub in_a_row: u32,
-    /// Its brake; none: however many there are, repairs start.
-    pub brake: Option<BrakeAt>,
-    /// Whether its repair removes replicas: the brake on removals holds it, too.
-    pub removes: bool,
+    /// Maximum number of findings (`max-rows`). Rows beyond it are kept only if they are already
+    /// findings, so that the set is stable regardless of row order.
+    pub max_findings: i64,
+    /// Number of consecutive evaluations that must return a subject before its repair may start.
+    pub required_evaluations: u32,
+    /// The goal's circuit breaker. With `None`, repairs start regardless of the number of findings.
+    pub breaker: Option<BreakerCheck>,
+    /// Whether the repair removes replicas and is therefore also subject to the removal breaker.
+    pub removes_replicas: bool,
 }
 
-/// When a goal's own brake begins to hold.
+/// Threshold at which a goal's circuit breaker trips.
 #[derive(Debug, Clone, Copy, PartialEq)]
-pub struct BrakeAt {
-    /// The most unexplained findings that are not too many.
-    pub bound: Bound,
-    /// How many were looked at; none: as many as the subject's kind counts.
+pub struct BreakerCheck {
+    /// Maximum number of unexplained findings.
+    pub bound: BreakerThreshold,
+    /// Number of subjects examined. `None` uses the counter for the subject kind.
     pub population: Option<i64>,
 }
 
-/// What a merge changed.
+/// Summary of a merge.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub struct Merged {
-    /// The evaluation's number.
+pub struct MergeSummary {
+    /// Evaluation ID.
     pub evaluation: EvaluationId,
-    /// Rows returned, whether or not they were kept.
+    /// Number of rows returned, including discarded ones.
     pub returned: i64,
-    /// Whether more may have been returned than were counted.
-    pub at_least: bool,
+    /// Whether `returned` is only a lower bound.
+    pub truncated: bool,
     /// Findings opened.
     pub opened: i64,
-    /// Findings closed into history.
+    /// Findings closed and moved to history.
     pub closed: i64,
     /// Findings whose priority, reason, hints or evidence changed.
     pub changed: i64,
 }
 
-/// Collects an evaluation's rows outside of any transaction, then merges them as a set in one.
-/// Dropped before it is finished, it leaves nothing behind.
+/// Collects an evaluation's rows without locking findings, then merges them in one transaction.
+/// Dropping it before completion changes nothing.
 #[derive(Debug)]
-pub struct Merge {
+pub struct FindingMerge {
     db: Database,
-    into: MergeInto,
-    count: Count,
-    /// Opened with the first row: while a goal computes, no connection is held for it.
+    params: MergeParams,
+    count: RowCounts,
+    /// Opened on the first row, so that no connection is held while the goal query runs.
     tx: Option<Tx>,
     permit: Option<OwnedSemaphorePermit>,
 }
 
-/// What came so far.
+/// Counts of the rows received so far.
 #[derive(Debug, Clone, Copy, Default)]
-struct Count {
+struct RowCounts {
     returned: i64,
     kept: i64,
-    /// Whether the rows end here; otherwise there may be more, and who was not returned is not known.
-    at_least: bool,
+    /// Whether the result may be truncated, in which case a missing subject is not known to be
+    /// resolved.
+    truncated: bool,
 }
 
-impl Merge {
-    /// Begins to collect rows for a goal.
+impl FindingMerge {
+    /// Starts collecting rows for a goal.
     ///
     /// # Errors
-    /// When the engine fails.
-    pub async fn begin(db: &Database, into: MergeInto) -> Result<Self> {
-        std::future::ready(Ok(Self { db: db.clone(), into, count: Count::default(), tx: None, permit: None }))
+    /// Fails on a database error.
+    pub async fn begin(db: &Database, params: MergeParams) -> Result<Self> {
+        std::future::ready(Ok(Self { db: db.clone(), params, count: RowCounts::default(), tx: None, permit: None }))
             .await
     }
 
-    /// Adds a batch of rows (the caller's batches bound the memory; 1,000 is good). Rows past the bound are counted,
-    /// and kept where they are findings already.
+    /// Adds a batch of rows. The batch size bounds memory use; 1,000 works well. Rows beyond the
+    /// limit are counted, but kept only if they are already findings.
     ///
     /// # Errors
-    /// When a subject is of another kind than the goal's (`Refused`, naming it), or the engine fails.
-    pub async fn add(&mut self, rows: &[Exception]) -> Result<()> {
-        let room = usize::try_from(self.into.most - self.count.returned).unwrap_or(0);
-        let (within, beyond) = rows.split_at(room.min(rows.len()));
-        self.keep(within, false).await?;
-        self.keep(beyond, true).await
+    /// Returns [`DatabaseError::Rejected`] if a subject is of the wrong kind for the goal. Also
+    /// fails on a database error.
+    pub async fn add(&mut self, rows: &[Violation]) -> Result<()> {
+        let remaining = usize::try_from(self.params.max_findings - self.count.returned).unwrap_or(0);
+        let (within, beyond) = rows.split_at(remaining.min(rows.len()));
+        self.collect_rows(within, false).await?;
+        self.collect_rows(beyond, true).await
     }
 
-    async fn keep(&mut self, rows: &[Exception], known_alone: bool) -> Result<()> {
-        if let Some(row) = rows.iter().find(|row| row.subject.kind() != self.into.subject) {
-            return Err(DatabaseError::Refused(format!(
-                "goal {} is about a {}, and returned {}",
-                self.into.goal, self.into.subject, row.subject
+    async fn collect_rows(&mut self, rows: &[Violation], existing_only: bool) -> Result<()> {
+        if let Some(row) = rows.iter().find(|row| row.subject.kind() != self.params.subject) {
+            return Err(DatabaseError::Rejected(format!(
+                "goal {} has subject kind {} but returned {}",
+                self.params.goal, self.params.subject, row.subject
             )));
         }
         if rows.is_empty() {
             return Ok(());
         }
-        let (goal, last_copies) = (self.into.goal.clone(), self.into.last_copies);
-        let known_to = known_alone.then_some(goal.as_str());
-        let added = incoming::add(self.open().await?, rows, last_copies, known_to).await?;
+        let (goal, last_replicas) = (self.params.goal.clone(), self.params.last_replicas);
+        let existing_in_goal = existing_only.then_some(goal.as_str());
+        let added = incoming::add(self.open().await?, rows, last_replicas, existing_in_goal).await?;
         self.count.returned += i64::try_from(rows.len()).unwrap_or(i64::MAX);
         self.count.kept += i64::try_from(added).unwrap_or(i64::MAX);
         Ok(())
     }
 
-    /// The connection with the temporary table, made when it is first needed.
+    /// Returns the transaction that owns the temporary table, creating both on first use.
     async fn open(&mut self) -> Result<&mut Tx> {
         if let Some(ref mut tx) = self.tx {
             return Ok(tx);
         }
         self.permit = self.db.merge_permit().await;
-        let mut tx = Tx::apart(&self.db).await?;
-        incoming::make(&mut tx).await?;
+        let mut tx = Tx::begin_staging(&self.db).await?;
+        incoming::create(&mut tx).await?;
         Ok(self.tx.insert(tx))
     }
 
-    /// Says how many subjects the evaluation looked at: what a brake's share is of.
-    pub const fn looked_at(&mut self, population: Option<i64>) {
-        if let Some(brake) = &mut self.into.brake
+    /// Sets the number of subjects examined, which is the base for a percentage breaker threshold.
+    pub const fn set_population(&mut self, population: Option<i64>) {
+        if let Some(breaker) = &mut self.params.breaker
             && population.is_some()
         {
-            brake.population = population;
+            breaker.population = population;
         }
     }
 
-    /// Says that the goal may have returned more rows than came here: the count is "at least", and findings that
-    /// did not come are left open, but for repaired ones that are in the way of others.
-    pub const fn more(&mut self) {
-        self.count.at_least = true;
+    /// Marks the result as possibly truncated. The count becomes a lower bound and missing findings
+    /// stay open, except repaired ones that block new findings.
+    pub const fn mark_truncated(&mut self) {
+        self.count.truncated = true;
     }
 
-    /// One transaction: new subjects open as far as there is room, subjects not returned close into history, changed
-    /// ones change, the rest is not written at all; findings whose succeeded attempt ended before the evaluation
-    /// began and that were returned again count one ineffective attempt and back off (or become stuck), unless they have
-    /// more copies than before; the goal's state and the evaluation are written. Of a flood of new subjects on a server
-    /// it opens the most urgent, and a second one the others.
+    /// Merges the collected rows in one transaction. Opens new subjects up to the limit, closes
+    /// missing ones, updates changed ones, and records the evaluation and the goal state.
+    ///
+    /// A finding that is returned again although an attempt succeeded before the evaluation began
+    /// counts one ineffective attempt and backs off or becomes stuck, unless it has gained
+    /// replicas. On PostgreSQL, a flood of new subjects is split: this transaction opens the most
+    /// urgent and a second one opens the rest.
     ///
     /// # Errors
-    /// When a subject came twice (`Refused`, naming it), or an evaluation that began later was merged already
-    /// (`Refused`), or the engine fails; then nothing has changed.
-    pub async fn finish(mut self, took_ms: Millis) -> Result<Merged> {
+    /// Returns [`DatabaseError::Rejected`] if a subject was returned twice or a later evaluation
+    /// was already merged. Also fails on a database error. A failed merge changes nothing.
+    pub async fn finish(mut self, took_ms: Millis) -> Result<MergeSummary> {
         self.open().await?;
-        let Self { into, count, tx, permit, .. } = self;
+        let Self { params, count, tx, permit, .. } = self;
         let Some(mut tx) = tx else {
-            return Err(DatabaseError::Refused("an evaluation without a table for its rows".to_owned()));
+            return Err(DatabaseError::Rejected("the evaluation has no temporary table".to_owned()));
         };
         incoming::index(&mut tx, count.kept).await?;
-        tx.write().await?;
-        let (mut merged, rest) = set::patiently(&mut tx, &into, count, took_ms).await?;
-        if let Some(rest) = rest {
-            tx.commit_and_go_on().await?;
-            // On the heap: few merges come here.
-            merged.opened += Box::pin(opening::rest(tx, &into, &rest)).await;
+        tx.start_writing().await?;
+        let (mut merged, deferred) = apply::merge_with_retries(&mut tx, &params, count, took_ms).await?;
+        if let Some(deferred) = deferred {
+            tx.commit_and_chain().await?;
+            // Boxed to keep the future small; this path is rare.
+            merged.opened += Box::pin(opening::open_remaining(tx, &params, &deferred)).await;
         } else {
-            incoming::forget(&mut tx).await?;
+            incoming::discard(&mut tx).await?;
             tx.commit().await?;
         }
         drop(permit);

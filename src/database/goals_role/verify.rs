@@ -1,31 +1,32 @@
-//! What a role can really do: tried in a transaction that is rolled back, as that role.
+//! Probes a role's effective privileges by logging in and running statements in rolled-back
+//! transactions.
 
-use crate::database::server::is_no_entry;
+use crate::database::postgres::is_auth_failure;
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions as _, Connection as _, PgConnection};
 use std::time::Duration;
 
-/// Longest look; an unreachable server is no role.
-const PATIENCE: Duration = Duration::from_secs(20);
+/// Timeout for probing. The role is unusable if the server is unreachable.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// Where a statement succeeds, the sentence holds.
-const TRIES: [(&str, &str); 14] = [
+/// Pairs of a privilege description and a statement that succeeds only with that privilege.
+const PROBES: [(&str, &str); 14] = [
     (
-        "turn its own read-only and time limits off (set_config)",
+        "disable its own read-only mode and timeouts (set_config)",
         "/* goals_role::try_settings, postgres */ SELECT set_config('transaction_read_only', 'off', true)",
     ),
     (
-        "make temporary tables",
+        "create temporary tables",
         "/* goals_role::try_temporary, postgres */ CREATE TEMP TABLE trued_goals_try (i BIGINT)",
     ),
-    ("make tables", "/* goals_role::try_table, postgres */ CREATE TABLE trued_goals_try_too (i BIGINT)"),
+    ("create tables", "/* goals_role::try_table, postgres */ CREATE TABLE trued_goals_try_too (i BIGINT)"),
     ("write large objects", "/* goals_role::try_object, postgres */ SELECT lo_create(0)"),
     ("take advisory locks", "/* goals_role::try_lock, postgres */ SELECT pg_try_advisory_xact_lock(7305534)"),
     (
         "notify other sessions",
         "/* goals_role::try_notify, postgres */ SELECT pg_notify('trued_goals_try', '')",
     ),
-    ("end its own role's sessions", "/* goals_role::try_end, postgres */ SELECT pg_terminate_backend(0)"),
+    ("terminate its own role's sessions", "/* goals_role::try_end, postgres */ SELECT pg_terminate_backend(0)"),
     (
         "cancel its own role's statements",
         "/* goals_role::try_cancel, postgres */ SELECT pg_cancel_backend(0)",
@@ -51,47 +52,47 @@ const TRIES: [(&str, &str); 14] = [
     ),
 ];
 
-const RANK: &str = "/* goals_role::rank, postgres */ SELECT rolsuper OR rolcreaterole OR rolcreatedb OR rolreplication \
+const IS_PRIVILEGED: &str = "/* goals_role::rank, postgres */ SELECT rolsuper OR rolcreaterole OR rolcreatedb OR rolreplication \
         OR rolbypassrls OR EXISTS (SELECT 1 FROM pg_auth_members m WHERE m.member = r.oid) \
    FROM pg_roles r WHERE rolname = current_user";
 
-/// What a role can do beyond reading. The last of the tries divides by the number of tables that it should have
-/// no right to, so that it succeeds where there is one.
-pub async fn remains(options: &PgConnectOptions) -> Result<Vec<String>, sqlx::Error> {
-    let looking = async {
+/// Returns the role's privileges beyond reading. The last probe divides by the number of tables
+/// with excess privileges, so it succeeds only if there is one.
+pub async fn extra_privileges(options: &PgConnectOptions) -> Result<Vec<String>, sqlx::Error> {
+    let probing = async {
         let mut connection = options.connect().await?;
-        let remains = look(&mut connection).await?;
+        let extra_privileges = run_probes(&mut connection).await?;
         connection.close().await?;
-        Ok(remains)
+        Ok(extra_privileges)
     };
-    tokio::time::timeout(PATIENCE, looking).await.unwrap_or(Err(sqlx::Error::PoolTimedOut))
+    tokio::time::timeout(PROBE_TIMEOUT, probing).await.unwrap_or(Err(sqlx::Error::PoolTimedOut))
 }
 
-/// Whether the server lets it in.
-pub async fn enters(options: &PgConnectOptions) -> Result<bool, sqlx::Error> {
-    let entering = async { options.connect().await?.close().await };
-    match tokio::time::timeout(PATIENCE, entering).await.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
+/// Returns whether the role can log in.
+pub async fn can_log_in(options: &PgConnectOptions) -> Result<bool, sqlx::Error> {
+    let login = async { options.connect().await?.close().await };
+    match tokio::time::timeout(PROBE_TIMEOUT, login).await.unwrap_or(Err(sqlx::Error::PoolTimedOut)) {
         Ok(()) => Ok(true),
-        Err(error) if is_no_entry(&error) => Ok(false),
-        // It may not connect to this database.
+        Err(error) if is_auth_failure(&error) => Ok(false),
+        // The role lacks `CONNECT` on this database.
         Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some("42501") => Ok(false),
         Err(error) => Err(error),
     }
 }
 
-async fn look(connection: &mut PgConnection) -> Result<Vec<String>, sqlx::Error> {
-    let mut remains = Vec::new();
-    let (ranked,): (bool,) = sqlx::query_as(RANK).fetch_one(&mut *connection).await?;
-    if ranked {
-        remains.push("has rights of its own as a role, or is a member of another".to_owned());
+async fn run_probes(connection: &mut PgConnection) -> Result<Vec<String>, sqlx::Error> {
+    let mut extra_privileges = Vec::new();
+    let (privileged,): (bool,) = sqlx::query_as(IS_PRIVILEGED).fetch_one(&mut *connection).await?;
+    if privileged {
+        extra_privileges.push("has elevated role attributes or is a member of another role".to_owned());
     }
-    for (sentence, text) in TRIES {
+    for (description, sql) in PROBES {
         sqlx::query("BEGIN READ WRITE").execute(&mut *connection).await?;
-        let able = sqlx::query(text).persistent(false).execute(&mut *connection).await.is_ok();
+        let allowed = sqlx::query(sql).persistent(false).execute(&mut *connection).await.is_ok();
         sqlx::query("ROLLBACK").execute(&mut *connection).await?;
-        if able {
-            remains.push(sentence.to_owned());
+        if allowed {
+            extra_privileges.push(description.to_owned());
         }
     }
-    Ok(remains)
+    Ok(extra_privileges)
 }

@@ -1,19 +1,20 @@
-//! A person's decision where no rule has one: the wish is a row, the deed is one transaction of whoever does it.
+//! Adoption: an operator declares one replica authoritative when automatic recovery is impossible.
+//! The request is stored as a row and applied later in one transaction.
 
-use super::close::{Closing, ids, next_version};
-use super::{HIGHEST_EPOCH, raise_epoch};
+use super::close::{PushHandle, to_ids, advance_version};
+use super::{MAX_EPOCH, next_epoch};
 use crate::database::repositories::lock;
 use crate::database::transaction::{Tx, retrying, within};
-use crate::database::{Database, Doing, Result, on, on_writer};
+use crate::database::{Database, SqlContext, Result, on, on_writer};
 use crate::model::checksum::Checksum;
 use crate::model::fleet::Repository;
 use crate::model::id::{FileserverId, RepositoryId};
 
-/// Wishes that what the copy on a fileserver has be definitive. A wish before is forgotten.
+/// Requests that the replica on `from` become authoritative, replacing any earlier request.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn wish_adoption(db: &Database, repository: RepositoryId, from: FileserverId) -> Result<()> {
+/// Fails on a database error.
+pub async fn request_adoption(db: &Database, repository: RepositoryId, from: FileserverId) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     within!(&mut tx, c => sqlx::query(
         "/* pushes::wish_adoption */ INSERT INTO adoptions (repository_id, fileserver_id, wished_at) \
@@ -21,44 +22,45 @@ pub async fn wish_adoption(db: &Database, repository: RepositoryId, from: Filese
          ON CONFLICT (repository_id) DO UPDATE SET fileserver_id = excluded.fileserver_id, wished_at = excluded.wished_at",
     )
     .bind(repository).bind(from).execute(c).await.map(drop))
-    .doing("noting that a copy is to be adopted")?;
+    .sql_context("recording an adoption request")?;
     tx.commit().await
 }
 
-/// The copy that a person wishes to be adopted.
+/// Returns the fileserver named in the pending adoption request, if any.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn adoption(db: &Database, repository: RepositoryId) -> Result<Option<FileserverId>> {
+/// Fails on a database error.
+pub async fn pending_adoption(db: &Database, repository: RepositoryId) -> Result<Option<FileserverId>> {
     on!(db, p => sqlx::query_scalar(
         "/* pushes::adoption */ SELECT fileserver_id FROM adoptions WHERE repository_id = $1",
     )
     .bind(repository).fetch_optional(p).await)
-    .doing("looking for a copy that is to be adopted")
+    .sql_context("reading an adoption request")
 }
 
-/// Forgets the wish to adopt a copy if a push was accepted after it: whoever wished did not know of that one, and its client
-/// was told that it is kept. Whether there was such a push. One that ends in the future is from before the clock went back,
-/// and so from before the wish: it would refuse every wish until the clock has caught up.
+/// Cancels the adoption request if a push committed after it, and returns whether it did. The
+/// operator did not know of that push, and its client received an acknowledgement. Ignores pushes
+/// dated in the future: they predate a backward clock step and would cancel every request until the
+/// clock catches up.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn overtaken(db: &Database, repository: RepositoryId) -> Result<bool> {
+/// Fails on a database error.
+pub async fn cancel_superseded_adoption(db: &Database, repository: RepositoryId) -> Result<bool> {
     on_writer!(db, p => sqlx::query(
         "/* pushes::overtaken */ DELETE FROM adoptions WHERE repository_id = $1 AND EXISTS \
            (SELECT 1 FROM pushes u WHERE u.repository_id = $1 AND u.state = 'committed' \
                AND u.closed_at > adoptions.wished_at AND u.closed_at <= (SELECT now FROM clock))",
     )
-    .bind(repository).execute(p).await.map(|done| done.rows_affected() > 0))
-    .doing("looking for pushes since a copy was to be adopted")
+    .bind(repository).execute(p).await.map(|result| result.rows_affected() > 0))
+    .sql_context("checking for pushes since an adoption request")
 }
 
-/// Names of repositories of which a copy has committed more than the database knows, as a comparison of its disk or an
-/// open push showed; a thousand of each at most.
+/// Returns the names of repositories with a replica ahead of the database, as detected by an
+/// inventory comparison or an open push. Returns at most 1,000 from each source.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn history_lost(db: &Database) -> Result<Vec<String>> {
+/// Fails on a database error.
+pub async fn repositories_ahead_of_database(db: &Database) -> Result<Vec<String>> {
     on!(db, p => sqlx::query_scalar(
         "/* pushes::history_lost */ SELECT name FROM ( \
            SELECT * FROM (SELECT p.id, p.name FROM pushes u JOIN repositories p ON p.id = u.repository_id \
@@ -71,14 +73,14 @@ pub async fn history_lost(db: &Database) -> Result<Vec<String>> {
          ) AS lost ORDER BY id",
     )
     .fetch_all(p).await)
-    .doing("looking for copies that know more than the database")
+    .sql_context("listing repositories with replicas ahead of the database")
 }
 
-/// Whether a copy of a repository has committed more than the database knows.
+/// Returns whether a replica of the repository is ahead of the database.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn is_history_lost(db: &Database, repository: RepositoryId) -> Result<bool> {
+/// Fails on a database error.
+pub async fn is_database_behind(db: &Database, repository: RepositoryId) -> Result<bool> {
     on!(db, p => sqlx::query_scalar(
         "/* pushes::is_history_lost */ SELECT EXISTS (SELECT 1 FROM lost_histories l JOIN replicas r \
                   ON r.repository_id = l.repository_id AND r.fileserver_id = l.fileserver_id WHERE l.repository_id = $1) \
@@ -86,27 +88,27 @@ pub async fn is_history_lost(db: &Database, repository: RepositoryId) -> Result<
                            AND undecided LIKE 'HISTORY_LOST%')",
     )
     .bind(repository).fetch_one(p).await)
-    .doing("asking whether the database went back")
+    .sql_context("checking whether the database is behind a replica")
 }
 
-/// Raises a repository's push epoch to what an agent has seen, so that the next push, settlement or fence is above it:
-/// after a restore of the database agents remember more than it does. Whether it was lower.
+/// Raises the push epoch to a value reported by an agent, so that the next push, recovery or fence
+/// exceeds it. Needed after a database restore. Returns whether the epoch changed.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn catch_up(db: &Database, repository: RepositoryId, seen: i64) -> Result<bool> {
+/// Fails on a database error.
+pub async fn advance_epoch(db: &Database, repository: RepositoryId, observed_epoch: i64) -> Result<bool> {
     on_writer!(db, p => sqlx::query(
         "/* pushes::catch_up */ UPDATE repositories SET push_epoch = $2 WHERE id = $1 AND push_epoch < $2 AND $2 < $3",
     )
-    .bind(repository).bind(seen).bind(HIGHEST_EPOCH).execute(p).await.map(|done| done.rows_affected() > 0))
-    .doing("raising a push epoch")
+    .bind(repository).bind(observed_epoch).bind(MAX_EPOCH).execute(p).await.map(|result| result.rows_affected() > 0))
+    .sql_context("raising a push epoch")
 }
 
-/// Takes the write order from whoever has it, for a person's decision: the epoch up to whose predecessor everything is
-/// over. An open push is then its router's no more. None: there is no such repository.
+/// Allocates a new push epoch for an adoption and takes any open push away from its router. Returns
+/// the epoch, below which all pushes are fenced, or `None` if the repository does not exist.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn fence_all(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
     retrying!(try_fence_all(db, repository).await)
 }
@@ -116,54 +118,55 @@ async fn try_fence_all(db: &Database, repository: RepositoryId) -> Result<Option
     if lock(&mut tx, repository).await?.is_none_or(|row| row.removed_at.is_some()) {
         return Ok(None);
     }
-    let epoch = raise_epoch(&mut tx, repository, 0).await?;
+    let epoch = next_epoch(&mut tx, repository, 0).await?;
     within!(&mut tx, c => sqlx::query(
         "/* pushes::fence_all */ UPDATE pushes SET epoch = $2 WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(repository).bind(epoch).execute(c).await.map(drop))
-    .doing("taking a repository's write order")?;
+    .sql_context("fencing a repository's pushes")?;
     tx.commit().await?;
     Ok(Some(epoch))
 }
 
-/// A person's decision, as it is written.
+/// Parameters for applying an adoption.
 #[derive(Debug, Clone)]
 pub struct Adoption<'a> {
-    /// Of which repository.
+    /// Repository ID.
     pub repository: RepositoryId,
-    /// The epoch under which everything was fenced.
+    /// The epoch under which the replicas were fenced.
     pub epoch: i64,
-    /// The version that was seen.
+    /// The expected current version.
     pub version: i64,
-    /// The version from now on: above all that any copy has journalled.
-    pub next: i64,
-    /// Where the copy is. Whatever was found wrong with its objects was of what stood there before, or is put up with.
+    /// The new version, greater than any replica's journalled version.
+    pub next_version_number: i64,
+    /// The fileserver of the adopted replica. Its recorded corruption is cleared as outdated or
+    /// accepted.
     pub from: FileserverId,
-    /// What the copy has.
+    /// The adopted replica's checksum.
     pub checksum: Checksum,
-    /// Copies that have the same.
-    pub equal: &'a [FileserverId],
-    /// Who does it.
+    /// Replicas with that checksum.
+    pub matching: &'a [FileserverId],
+    /// The process that applies the adoption.
     pub by: &'a str,
 }
 
-/// Makes what a copy has definitive. The open push, if there is one, is over, and so is the wish. `false`: something
-/// moved meanwhile, and nothing was written.
+/// Makes a replica's state authoritative, aborts any open push and deletes the request. Returns
+/// `false` without writing if the repository changed meanwhile.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
     retrying!(try_adopt(db, adoption).await)
 }
 
 async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
-    let Adoption { repository, epoch, version, next, from, checksum, equal, by } = adoption;
-    let doing = "adopting a copy";
+    let Adoption { repository, epoch, version, next_version_number, from, checksum, matching, by } = adoption;
+    let context = "adopting a replica";
     let mut tx = Tx::begin(db).await?;
     let row = lock(&mut tx, *repository).await?;
-    let as_seen =
+    let is_unchanged =
         |row: &Repository| row.removed_at.is_none() && row.version == *version && row.push_epoch == *epoch;
-    if !row.as_ref().is_some_and(as_seen) {
+    if !row.as_ref().is_some_and(is_unchanged) {
         return Ok(false);
     }
     within!(&mut tx, c => sqlx::query(
@@ -171,15 +174,15 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
                 settled_by = $2, undecided = NULL WHERE repository_id = $1 AND state = 'open'",
     )
     .bind(repository).bind(by).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query("/* pushes::adopted */ DELETE FROM adoptions WHERE repository_id = $1")
         .bind(repository).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query("/* pushes::found_again */ DELETE FROM lost_histories WHERE repository_id = $1")
         .bind(repository).execute(c).await.map(drop))
-    .doing(doing)?;
-    let equal = ids(equal);
-    let text = tx.engine().text(
+    .sql_context(context)?;
+    let matching = to_ids(matching);
+    let sql = tx.engine().sql(
         "/* pushes::adopt_equal, sqlite */ UPDATE replicas SET in_sync = TRUE, out_of_sync_since = NULL, damage = NULL \
           WHERE repository_id = $1 AND state IN ('live', 'leaving') AND (damage IS NULL OR fileserver_id = $3) \
             AND fileserver_id IN (SELECT value FROM json_each($2))",
@@ -187,11 +190,11 @@ async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
           WHERE repository_id = $1 AND state IN ('live', 'leaving') AND (damage IS NULL OR fileserver_id = $3) \
             AND fileserver_id = ANY($2)",
     );
-    within!(&mut tx, c => sqlx::query(text)
-        .bind(repository).bind(&equal).bind(from).execute(c).await.map(drop))
-    .doing(doing)?;
-    let closing = Closing { repository: *repository, id: 0, epoch: 0, base_version: next - 1 };
-    next_version(&mut tx, closing, checksum, &equal, 0).await?;
+    within!(&mut tx, c => sqlx::query(sql)
+        .bind(repository).bind(&matching).bind(from).execute(c).await.map(drop))
+    .sql_context(context)?;
+    let closing = PushHandle { repository: *repository, id: 0, epoch: 0, base_version: next_version_number - 1 };
+    advance_version(&mut tx, closing, checksum, &matching, 0).await?;
     tx.commit().await?;
     Ok(true)
 }

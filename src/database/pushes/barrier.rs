@@ -4,7 +4,7 @@
 //! The barrier only guarantees progress. Safety comes from the version check in every
 //! transaction that records a checksum, so the barrier may expire at any moment.
 
-use crate::database::{Database, Doing, Result, on_writer};
+use crate::database::{Database, SqlContext, Result, on_writer};
 use crate::model::Millis;
 use crate::model::id::RepositoryId;
 use std::time::Duration;
@@ -25,7 +25,7 @@ pub async fn raise(db: &Database, repository: RepositoryId, repair_epoch: i64) -
           WHERE id = $1 AND repair_epoch = $2 RETURNING write_barrier_until",
     )
     .bind(repository).bind(repair_epoch).bind(LIFETIME_MS).fetch_all(p).await.map(|mut rows: Vec<Millis>| rows.pop()))
-    .doing("raising the write barrier")
+    .sql_context("raising the write barrier")
 }
 
 /// Releases the barrier that expires at `until`. A later barrier is left in place.
@@ -38,5 +38,5 @@ pub async fn release(db: &Database, repository: RepositoryId, until: Millis) -> 
           WHERE id = $1 AND write_barrier_until = $2",
     )
     .bind(repository).bind(until).execute(p).await.map(drop))
-    .doing("releasing the write barrier")
+    .sql_context("releasing the write barrier")
 }

@@ -1,50 +1,51 @@
-//! The backlog: open findings that need a repair, counted and listed.
+//! Counts and lists the backlog: the open findings that have a repair.
 
 use super::super::{Database, DatabaseError, Result, on};
-use super::few;
+use super::selective;
 use crate::model::Millis;
 use crate::model::finding::{Deferral, FindingState};
 use serde::{Deserialize, Serialize};
 
-/// How many findings of the backlog are in each state.
+/// Backlog size by state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BacklogCounts {
     /// Findings by state.
     pub states: Vec<(FindingState, i64)>,
-    /// When the oldest was opened.
+    /// Time at which the oldest finding was opened.
     pub oldest: Option<Millis>,
-    /// What could start now, by repair: how many, and since when the first of them could.
+    /// Ready findings per repair: the repair, the count, and the earliest time at which one became
+    /// ready.
     pub ready: Vec<(String, i64, Millis)>,
 }
 
 impl BacklogCounts {
-    /// How many are in this state.
+    /// Number of findings in `state`.
     #[must_use]
     pub fn of(&self, state: FindingState) -> i64 {
-        self.states.iter().find(|(one, _)| *one == state).map_or(0, |(_, count)| *count)
+        self.states.iter().find(|(entry, _)| *entry == state).map_or(0, |(_, count)| *count)
     }
 
-    /// How many there are.
+    /// Total number of findings.
     #[must_use]
     pub fn total(&self) -> i64 {
         self.states.iter().map(|(_, count)| count).sum()
     }
 }
 
-/// Which findings are meant; what is not given leaves nothing out.
+/// Selects findings from the backlog. Unset fields match everything.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct BacklogFilter {
-    /// Of this goal.
+    /// Goal name.
     pub goal: Option<String>,
-    /// About this fileserver.
+    /// Fileserver name.
     pub fileserver: Option<String>,
-    /// In this state.
+    /// Finding state.
     pub state: Option<FindingState>,
 }
 
 impl BacklogFilter {
-    /// Goal, fileserver and state as statements take them: what is empty leaves nothing out.
-    pub(super) fn words(&self) -> (&str, &str, &str) {
+    /// Returns the goal, fileserver and state as bind values. An empty string matches everything.
+    pub(super) fn bind_values(&self) -> (&str, &str, &str) {
         let (goal, fileserver) = (self.goal.as_deref(), self.fileserver.as_deref());
         (
             goal.unwrap_or_default(),
@@ -54,43 +55,43 @@ impl BacklogFilter {
     }
 }
 
-/// One open finding, with names.
+/// An open finding with its repository and fileserver names resolved.
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
 pub struct BacklogRow {
-    /// Its number.
+    /// Finding ID.
     pub id: i64,
-    /// The goal that is not met.
+    /// The violated goal.
     pub goal: String,
-    /// What it is about.
+    /// Subject of the finding.
     pub subject: String,
-    /// The repository's name.
+    /// Repository name.
     pub repository: Option<String>,
-    /// The fileserver's name.
+    /// Fileserver name.
     pub fileserver: Option<String>,
-    /// The remedy.
+    /// Repair name.
     pub repair: Option<String>,
-    /// What its repair is doing.
+    /// State of the finding's repair.
     pub state: FindingState,
-    /// Higher is sooner.
+    /// Priority. Higher values are repaired first.
     pub priority: i32,
-    /// The goal's words.
+    /// Reason given by the goal.
     pub reason: Option<String>,
-    /// Why its repair waits.
-    pub waits: Option<String>,
-    /// When it was first returned.
+    /// Reason why the repair is deferred.
+    pub wait_reason: Option<String>,
+    /// Time at which the finding was opened.
     pub opened_at: Millis,
-    /// Attempts that failed.
+    /// Number of failed attempts.
     pub tries: i32,
-    /// Attempts after which it was returned again.
+    /// Number of attempts after which the goal still returned the finding.
     pub ineffective: i32,
-    /// Before this nothing starts.
+    /// Earliest time of the next attempt.
     pub next_at: Millis,
-    /// What its running attempt last said.
+    /// Latest progress message of the running attempt.
     pub progress: Option<String>,
 }
 
 impl BacklogRow {
-    /// What it is about, by name.
+    /// Display name of the subject.
     #[must_use]
     pub fn about(&self) -> String {
         match (&self.repository, &self.fileserver) {
@@ -100,17 +101,18 @@ impl BacklogRow {
         }
     }
 
-    /// What its repair does, or waits for; empty: nothing was decided yet.
+    /// The repair's progress or deferral reason. Empty if dispatch has not considered the finding
+    /// yet.
     #[must_use]
     pub fn waits_for(&self) -> &str {
-        self.progress.as_deref().or(self.waits.as_deref()).unwrap_or_default()
+        self.progress.as_deref().or(self.wait_reason.as_deref()).unwrap_or_default()
     }
 }
 
-/// Open findings by the fileserver that they are about.
+/// Counts open findings per fileserver.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
     on!(db, p => sqlx::query_as(
         "/* report::backlog::by_fileserver */ SELECT fileserver_id, count(*) FROM findings
@@ -121,10 +123,10 @@ pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
     .map_err(|source| DatabaseError::Sql { doing: "counting findings by fileserver", source })
 }
 
-/// Counts the backlog by state, with its oldest.
+/// Counts the backlog by state and finds its oldest finding.
 ///
 /// # Errors
-/// When the engine fails, or a state is a word of a newer program.
+/// Fails on a database error, or on an unknown state written by a newer version.
 pub async fn counts(db: &Database) -> Result<BacklogCounts> {
     let rows: Vec<(String, String, i64, i64, i64)> = on!(db, p => sqlx::query_as(
         "/* report::backlog::counts */
@@ -135,28 +137,28 @@ pub async fn counts(db: &Database) -> Result<BacklogCounts> {
     .await)
     .map_err(|source| DatabaseError::Sql { doing: "counting the backlog", source })?;
     let mut counts = BacklogCounts { oldest: rows.iter().map(|row| row.3).min(), ..BacklogCounts::default() };
-    for (state, repair, many, _, since) in rows {
-        let state: FindingState = word(&state)?;
-        match counts.states.iter_mut().find(|(one, _)| *one == state) {
-            Some((_, count)) => *count += many,
-            None => counts.states.push((state, many)),
+    for (state, repair, n, _, since) in rows {
+        let state: FindingState = parse_state(&state)?;
+        match counts.states.iter_mut().find(|(entry, _)| *entry == state) {
+            Some((_, count)) => *count += n,
+            None => counts.states.push((state, n)),
         }
         if state == FindingState::Ready {
-            counts.ready.push((repair, many, since));
+            counts.ready.push((repair, n, since));
         }
     }
     Ok(counts)
 }
 
-/// Numbers of open findings that a filter matches, ascending, after one, at most `limit`: what a verb acts on.
+/// Returns up to `limit` IDs of matching open findings, ascending from `after`, for bulk actions.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn ids(db: &Database, filter: &BacklogFilter, after: i64, limit: i64) -> Result<Vec<i64>> {
-    if let Some(few) = few::among(db, filter).await? {
-        return few::ids(db, filter, &few, after, limit).await;
+    if let Some(narrowed) = selective::candidate_ids(db, filter).await? {
+        return selective::ids(db, filter, &narrowed, after, limit).await;
     }
-    let (goal, fileserver, state) = filter.words();
+    let (goal, fileserver, state) = filter.bind_values();
     on!(db, p => sqlx::query_scalar(
         "/* report::backlog::ids */
          SELECT n.id FROM findings n
@@ -172,16 +174,17 @@ pub async fn ids(db: &Database, filter: &BacklogFilter, after: i64, limit: i64) 
     .bind(after)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "choosing findings", source })
+    .map_err(|source| DatabaseError::Sql { doing: "selecting findings", source })
 }
 
-/// What most ready findings of a repair wait for, in words, among a thousand of them; none: nothing was decided yet.
+/// Returns the most common deferral reason among up to 1,000 ready findings of a repair, or `None`
+/// if none is deferred.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn mostly_waits(db: &Database, repair: &str) -> Result<Option<String>> {
-    let most: Option<(Option<String>, i64)> = on!(db, p => sqlx::query_as(
-        // In the order of the index of what was deferred: SQLite goes through the whole backlog otherwise.
+/// Fails on a database error.
+pub async fn top_deferral(db: &Database, repair: &str) -> Result<Option<String>> {
+    let top: Option<(Option<String>, i64)> = on!(db, p => sqlx::query_as(
+        // Order by the index of deferred findings. Otherwise SQLite scans the whole backlog.
         "/* report::backlog::mostly_waits */
          SELECT s.why, count(*) AS many FROM (SELECT CAST(deferral AS TEXT) AS why FROM findings
                   WHERE state = 'ready' AND repair || '' = $1 AND deferral IS NOT NULL
@@ -191,55 +194,56 @@ pub async fn mostly_waits(db: &Database, repair: &str) -> Result<Option<String>>
     .bind(repair)
     .fetch_optional(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading what the backlog waits for", source })?;
-    Ok(most.and_then(|(why, _)| why).map(|text| waits(&text)))
+    .map_err(|source| DatabaseError::Sql { doing: "reading the backlog's deferral reasons", source })?;
+    Ok(top.and_then(|(reason, _)| reason).map(|text| describe_deferral(&text)))
 }
 
-/// A place in the order of the backlog: the most urgent first, of equals the oldest. As text `PRIORITY.ID`.
+/// Pagination cursor for the backlog, which is ordered by priority and then age. Formatted as
+/// `PRIORITY.ID`.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Urgency {
-    /// Higher is sooner.
+pub struct BacklogCursor {
+    /// Priority. Higher values come first.
     pub priority: i32,
-    /// The finding's number.
+    /// Finding ID.
     pub id: i64,
 }
 
-impl std::fmt::Display for Urgency {
+impl std::fmt::Display for BacklogCursor {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "{}.{}", self.priority, self.id)
     }
 }
 
-impl std::str::FromStr for Urgency {
+impl std::str::FromStr for BacklogCursor {
     type Err = String;
 
     fn from_str(text: &str) -> std::result::Result<Self, String> {
-        let read = |(priority, id): (&str, &str)| {
+        let parse_parts = |(priority, id): (&str, &str)| {
             Some(Self { priority: priority.parse().ok()?, id: id.parse().ok()? })
         };
         text.split_once('.')
-            .and_then(read)
-            .ok_or_else(|| format!("{text:?} is no place in the backlog, such as 500.17"))
+            .and_then(parse_parts)
+            .ok_or_else(|| format!("invalid backlog cursor {text:?}: expected PRIORITY.ID, such as 500.17"))
     }
 }
 
-/// Open findings with a repair, most urgent first, after a place in that order, at most `limit`.
+/// Lists up to `limit` backlog findings after the cursor, most urgent first.
 ///
 /// # Errors
-/// When the engine fails, or a row cannot be read.
+/// Fails on a database error or if a row cannot be decoded.
 pub async fn list(
     db: &Database,
     filter: &BacklogFilter,
-    after: Option<Urgency>,
+    after: Option<BacklogCursor>,
     limit: i64,
 ) -> Result<Vec<BacklogRow>> {
-    let after = after.unwrap_or(Urgency { priority: i32::MAX, id: 0 });
-    if let Some(few) = few::among(db, filter).await? {
-        let rows = few::list(db, filter, &few, after, limit).await?;
-        return rows.into_iter().map(Selected::read).collect();
+    let after = after.unwrap_or(BacklogCursor { priority: i32::MAX, id: 0 });
+    if let Some(narrowed) = selective::candidate_ids(db, filter).await? {
+        let rows = selective::list(db, filter, &narrowed, after, limit).await?;
+        return rows.into_iter().map(RawBacklogRow::decode).collect();
     }
-    let (goal, fileserver, state) = filter.words();
-    let rows: Vec<Selected> = on!(db, p => sqlx::query_as(
+    let (goal, fileserver, state) = filter.bind_values();
+    let rows: Vec<RawBacklogRow> = on!(db, p => sqlx::query_as(
         "/* report::backlog::list */
          SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
                 n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
@@ -262,11 +266,11 @@ pub async fn list(
     .fetch_all(p)
     .await)
     .map_err(|source| DatabaseError::Sql { doing: "listing the backlog", source })?;
-    rows.into_iter().map(Selected::read).collect()
+    rows.into_iter().map(RawBacklogRow::decode).collect()
 }
 
 #[derive(sqlx::FromRow)]
-pub(super) struct Selected {
+pub(super) struct RawBacklogRow {
     id: i64,
     goal: String,
     subject: String,
@@ -284,12 +288,12 @@ pub(super) struct Selected {
     progress: Option<String>,
 }
 
-impl Selected {
-    pub(super) fn read(self) -> Result<BacklogRow> {
+impl RawBacklogRow {
+    pub(super) fn decode(self) -> Result<BacklogRow> {
         Ok(BacklogRow {
             id: self.id,
-            state: word(&self.state)?,
-            waits: self.deferral.map(|text| waits(&text)),
+            state: parse_state(&self.state)?,
+            wait_reason: self.deferral.map(|text| describe_deferral(&text)),
             goal: self.goal,
             subject: self.subject,
             repository: self.repository,
@@ -306,12 +310,12 @@ impl Selected {
     }
 }
 
-/// A deferral in words; one that a newer program wrote is shown as it stands.
-fn waits(text: &str) -> String {
+/// Formats a stored deferral. One written by a newer version is returned verbatim.
+fn describe_deferral(text: &str) -> String {
     serde_json::from_str::<Deferral>(text).map_or_else(|_| text.to_owned(), |deferral| deferral.to_string())
 }
 
-fn word(text: &str) -> Result<FindingState> {
+fn parse_state(text: &str) -> Result<FindingState> {
     text.parse()
-        .map_err(|error: crate::model::token::UnknownWord| DatabaseError::Unreadable(error.to_string()))
+        .map_err(|error: crate::model::token::UnknownWord| DatabaseError::InvalidData(error.to_string()))
 }

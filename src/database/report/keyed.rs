@@ -1,18 +1,19 @@
-//! The story of a plain text that a goal returns as its subject: what is open, was tried, and closed.
+//! Timeline of a key subject, which is arbitrary text returned by a goal: open findings, attempts
+//! and closed findings.
 //!
-//! Nothing else has such a subject, so that only rows without a repository are looked at: the last thousand that ended.
+//! History lookups read only the last 1,000 rows that have no repository.
 
 use super::super::{Database, DatabaseError, Result, on};
-use super::backlog::{BacklogRow, Selected};
-use super::story::{AttemptRow, ClosedRow};
+use super::backlog::{BacklogRow, RawBacklogRow};
+use super::timeline::{AttemptRow, ClosedFindingRow};
 
-/// Open findings about it (`key:…`), most urgent first; at most `limit`.
+/// Returns up to `limit` open findings for a `key:…` subject, most urgent first.
 ///
 /// # Errors
-/// When the engine fails, or a row cannot be read.
+/// Fails on a database error or if a row cannot be decoded.
 pub async fn open(db: &Database, subject: &str, limit: i64) -> Result<Vec<BacklogRow>> {
-    // A goal has a subject once: found by the index for each of the few goals.
-    let rows: Vec<Selected> = on!(db, p => sqlx::query_as(
+    // A subject is unique per goal, so this is one index lookup for each of the few goals.
+    let rows: Vec<RawBacklogRow> = on!(db, p => sqlx::query_as(
         "/* report::keyed::open */
          SELECT n.id, n.goal, n.subject, CAST(NULL AS TEXT) AS repository, CAST(NULL AS TEXT) AS fileserver, n.repair,
                 n.state, n.priority, n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective,
@@ -27,13 +28,13 @@ pub async fn open(db: &Database, subject: &str, limit: i64) -> Result<Vec<Backlo
     .fetch_all(p)
     .await)
     .map_err(|source| DatabaseError::Sql { doing: "reading open findings of a key", source })?;
-    rows.into_iter().map(Selected::read).collect()
+    rows.into_iter().map(RawBacklogRow::decode).collect()
 }
 
-/// Attempts for it, latest first: the one that lives, and those that ended.
+/// Returns the subject's live and finished attempts, newest first.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn attempts(db: &Database, subject: &str, limit: i64) -> Result<Vec<AttemptRow>> {
     on!(db, p => sqlx::query_as(
         "/* report::keyed::attempts */
@@ -55,11 +56,11 @@ pub async fn attempts(db: &Database, subject: &str, limit: i64) -> Result<Vec<At
     .map_err(|source| DatabaseError::Sql { doing: "reading attempts of a key", source })
 }
 
-/// Findings about it that closed, latest first.
+/// Returns the subject's closed findings, newest first.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn closed(db: &Database, subject: &str, limit: i64) -> Result<Vec<ClosedRow>> {
+/// Fails on a database error.
+pub async fn closed(db: &Database, subject: &str, limit: i64) -> Result<Vec<ClosedFindingRow>> {
     on!(db, p => sqlx::query_as(
         "/* report::keyed::closed */
          SELECT h.id, h.goal, h.subject, CAST(NULL AS TEXT) AS fileserver, h.repair, h.reason, h.opened_at, h.closed_at,

@@ -1,38 +1,39 @@
-//! What ended since the last look: counters for metrics, rates for status. Read by index, from the end.
+//! Counts recently finished evaluations and attempts, for metrics and status rates. Reads only the
+//! end of an index.
 
 use super::super::{Database, DatabaseError, Result, on};
 use crate::model::Millis;
 
-/// Evaluations of one goal that ended.
+/// Counts of one goal's finished evaluations.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
 pub struct EvaluationTally {
-    /// The goal.
+    /// Goal name.
     pub goal: String,
-    /// Those that found rows.
+    /// Evaluations that returned violations.
     pub unmet: i64,
-    /// Those that did not finish.
+    /// Evaluations that failed.
     pub unknown: i64,
-    /// All.
+    /// All evaluations.
     pub total: i64,
-    /// The highest number among them.
+    /// Highest evaluation ID.
     pub last: i64,
 }
 
-/// Attempts of one repair that ended in one way.
+/// Number of attempts with one repair and outcome.
 #[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
-pub struct Ended {
-    /// The repair.
+pub struct AttemptTally {
+    /// Repair name.
     pub repair: String,
-    /// How they ended.
+    /// Outcome of the attempts.
     pub outcome: String,
-    /// How many.
+    /// Number of attempts.
     pub count: i64,
 }
 
-/// The highest number given to an evaluation; 0: none.
+/// Returns the highest evaluation ID, or 0 if there is none.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn last_evaluation(db: &Database) -> Result<i64> {
     let (last,): (i64,) = on!(db, p => sqlx::query_as(
         "/* report::tally::last_evaluation */ SELECT COALESCE(max(id), 0) FROM evaluations",
@@ -43,10 +44,10 @@ pub async fn last_evaluation(db: &Database) -> Result<i64> {
     Ok(last)
 }
 
-/// Evaluations after a number, by goal.
+/// Counts the evaluations after `id`, by goal.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn evaluations_after(db: &Database, id: i64) -> Result<Vec<EvaluationTally>> {
     on!(db, p => sqlx::query_as(
         "/* report::tally::evaluations_after */
@@ -60,12 +61,12 @@ pub async fn evaluations_after(db: &Database, id: i64) -> Result<Vec<EvaluationT
     .map_err(|source| DatabaseError::Sql { doing: "counting evaluations", source })
 }
 
-/// Whether an attempt of a repair was done or failed since a moment: then it goes on. Looked for from the latest on, and no
-/// further than to the first: of all repairs, a busy fleet ends a million attempts in ten minutes.
+/// Whether an attempt of `repair` has succeeded or failed since `since`. Searches backwards and
+/// stops at the first match, because a busy fleet finishes a million attempts in ten minutes.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn goes_on(db: &Database, repair: &str, since: Millis) -> Result<bool> {
+/// Fails on a database error.
+pub async fn is_progressing(db: &Database, repair: &str, since: Millis) -> Result<bool> {
     let latest: Option<i64> = on!(db, p => sqlx::query_scalar(
         "/* report::tally::goes_on */
          SELECT id FROM attempt_history
@@ -76,15 +77,15 @@ pub async fn goes_on(db: &Database, repair: &str, since: Millis) -> Result<bool>
     .bind(repair)
     .fetch_optional(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "reading whether a repair goes on", source })?;
+    .map_err(|source| DatabaseError::Sql { doing: "checking whether a repair is making progress", source })?;
     Ok(latest.is_some())
 }
 
-/// Attempts that ended from one moment up to before another, by repair and outcome.
+/// Counts the attempts that finished in `from..before`, by repair and outcome.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn ended_between(db: &Database, from: Millis, before: Millis) -> Result<Vec<Ended>> {
+/// Fails on a database error.
+pub async fn finished_between(db: &Database, from: Millis, before: Millis) -> Result<Vec<AttemptTally>> {
     on!(db, p => sqlx::query_as(
         "/* report::tally::ended_between */
          SELECT repair, outcome, count(*) AS count FROM attempt_history
@@ -94,5 +95,5 @@ pub async fn ended_between(db: &Database, from: Millis, before: Millis) -> Resul
     .bind(before)
     .fetch_all(p)
     .await)
-    .map_err(|source| DatabaseError::Sql { doing: "counting ended attempts", source })
+    .map_err(|source| DatabaseError::Sql { doing: "counting finished attempts", source })
 }

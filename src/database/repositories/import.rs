@@ -1,31 +1,32 @@
-//! Imports: an id and fileservers are chosen, copies are made, and one transaction makes the repository.
+//! Repository imports: allocate an ID and fileservers, create the replicas, then create the
+//! repository in one transaction.
 //!
-//! Until that transaction no goal sees anything of it: an import that is left alone leaves
-//! a row here and staging on disks, and can be taken up again.
-use super::{MOST_WANTED, lock};
+//! Goals do not see an import before that transaction. An interrupted import leaves a row and
+//! staged data on disks, and can be resumed.
+use super::{MAX_REPLICATION_FACTOR, lock};
 use crate::database::transaction::{Tx, retrying, within};
-use crate::database::values::{small, word};
-use crate::database::{Database, DatabaseError, Doing, Result, on};
+use crate::database::values::{to_u32, parse_enum};
+use crate::database::{Database, DatabaseError, SqlContext, Result, on};
 use crate::model::checksum::Checksum;
 use crate::model::fleet::{ObjectFormat, Repository, quorum};
 use crate::model::id::{FileserverId, RepositoryId};
 use sqlx::types::Json;
 use std::collections::BTreeMap;
 
-/// A creation under way.
+/// An import in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Import {
-    /// The repository's future number.
+    /// ID reserved for the repository.
     pub id: RepositoryId,
-    /// Its name.
+    /// Repository name.
     pub name: String,
-    /// The hash objects are named by.
+    /// Git object hash algorithm.
     pub object_format: ObjectFormat,
-    /// Wanted copies.
-    pub wanted: u32,
-    /// Bytes, as estimated.
+    /// Replication factor.
+    pub replication_factor: u32,
+    /// Estimated size in bytes.
     pub bytes: i64,
-    /// Where the copies are made.
+    /// Fileservers chosen for the replicas.
     pub fileservers: Vec<FileserverId>,
 }
 
@@ -34,7 +35,7 @@ struct ImportRow {
     id: RepositoryId,
     name: String,
     object_format: String,
-    wanted: i64,
+    replication_factor: i64,
     bytes: i64,
     fileserver_ids: Json<Vec<FileserverId>>,
 }
@@ -46,37 +47,38 @@ impl TryFrom<ImportRow> for Import {
         Ok(Self {
             id: row.id,
             name: row.name,
-            object_format: word(&row.object_format)?,
-            wanted: small(row.wanted, "wanted copies")?,
+            object_format: parse_enum(&row.object_format)?,
+            replication_factor: to_u32(row.replication_factor, "replication factor")?,
             bytes: row.bytes,
             fileservers: row.fileserver_ids.0,
         })
     }
 }
 
-/// Keeps a plan for a new repository under a fresh id and returns it; where one of that name is under way,
-/// that one is returned unchanged. Refused where a repository of that name exists.
+/// Records and returns an import with a new ID. If an import of this name is in progress, returns
+/// it unchanged.
 ///
 /// # Errors
-/// When the name is taken, the wanted number is out of bounds, or the engine fails.
+/// Fails if a repository has this name or the replication factor is out of range, or on a database
+/// error.
 pub async fn plan_import(
     db: &Database,
     name: &str,
     format: ObjectFormat,
-    wanted: u32,
+    replication_factor: u32,
     bytes: i64,
     fileservers: &[FileserverId],
 ) -> Result<Import> {
-    if wanted == 0 || wanted > MOST_WANTED {
-        return Err(DatabaseError::Refused(format!(
-            "from 1 to {MOST_WANTED} copies can be wanted, not {wanted}"
+    if replication_factor == 0 || replication_factor > MAX_REPLICATION_FACTOR {
+        return Err(DatabaseError::Rejected(format!(
+            "the replication factor must be between 1 and {MAX_REPLICATION_FACTOR}, not {replication_factor}"
         )));
     }
-    let doing = "planning an import";
+    let context = "planning an import";
     let mut tx = Tx::begin(db).await?;
-    // The counter's row is the lock: two plans for one name come one after the other. A database that went back
-    // has an old counter: no id is given that a tombstone or any disk knows.
-    let text = tx.engine().text(
+    // The counter row serializes concurrent imports of one name. A restored database has an
+    // outdated counter, so also skip every ID known from tombstones or disks.
+    let sql = tx.engine().sql(
         "/* repositories::next_id, sqlite */ UPDATE counters SET value = 1 + max(value, (SELECT max(known.id) FROM \
                  (SELECT 0 AS id UNION ALL SELECT max(id) FROM repositories \
                   UNION ALL SELECT max(repository_id) FROM tombstones \
@@ -90,108 +92,108 @@ pub async fn plan_import(
                   UNION ALL SELECT max(repository_id) FROM inventory) AS known)) \
            WHERE name = 'repository_id' RETURNING value",
     );
-    let id: RepositoryId = within!(&mut tx, c => sqlx::query_scalar(text).fetch_one(c).await).doing(doing)?;
-    let under_way: Option<ImportRow> = within!(&mut tx, c => sqlx::query_as(
+    let id: RepositoryId = within!(&mut tx, c => sqlx::query_scalar(sql).fetch_one(c).await).sql_context(context)?;
+    let existing: Option<ImportRow> = within!(&mut tx, c => sqlx::query_as(
         "/* repositories::import_of_name */ SELECT id, name, object_format, wanted, bytes, fileserver_ids \
            FROM imports WHERE name = $1",
     )
     .bind(name).fetch_optional(c).await)
-    .doing(doing)?;
-    if let Some(row) = under_way {
+    .sql_context(context)?;
+    if let Some(row) = existing {
         return Import::try_from(row);
     }
-    refuse_taken(&mut tx, name).await?;
+    ensure_name_unused(&mut tx, name).await?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::plan_import */ INSERT INTO imports \
            (id, name, object_format, wanted, bytes, fileserver_ids, created_at) \
          SELECT $1, $2, $3, $4, $5, $6, now FROM clock",
     )
-    .bind(id).bind(name).bind(format.as_str()).bind(i64::from(wanted)).bind(bytes).bind(Json(fileservers))
+    .bind(id).bind(name).bind(format.as_str()).bind(i64::from(replication_factor)).bind(bytes).bind(Json(fileservers))
     .execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     tx.commit().await?;
     let fileservers = fileservers.to_vec();
-    Ok(Import { id, name: name.to_owned(), object_format: format, wanted, bytes, fileservers })
+    Ok(Import { id, name: name.to_owned(), object_format: format, replication_factor, bytes, fileservers })
 }
 
-pub(super) async fn refuse_taken(tx: &mut Tx, name: &str) -> Result<()> {
+pub(super) async fn ensure_name_unused(tx: &mut Tx, name: &str) -> Result<()> {
     let taken: i64 = within!(tx, c => sqlx::query_scalar(
         "/* repositories::name_is_taken */ SELECT count(*) FROM repositories WHERE name = $1",
     )
     .bind(name).fetch_one(c).await)
-    .doing("looking whether a name is taken")?;
+    .sql_context("checking whether a name is taken")?;
     if taken > 0 {
-        Err(DatabaseError::Refused(format!("a repository {name} exists already")))
+        Err(DatabaseError::Rejected(format!("repository {name} already exists")))
     } else {
         Ok(())
     }
 }
 
-/// Chooses other fileservers for an import under way.
+/// Replaces the fileservers of an import in progress.
 ///
 /// # Errors
-/// When there is none, or the engine fails.
+/// Fails if the import does not exist, or on a database error.
 pub async fn replan_import(db: &Database, id: RepositoryId, fileservers: &[FileserverId]) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
     let changed = within!(&mut tx, c => sqlx::query(
         "/* repositories::replan_import */ UPDATE imports SET fileserver_ids = $2 WHERE id = $1",
     )
-    .bind(id).bind(Json(fileservers)).execute(c).await.map(|done| done.rows_affected()))
-    .doing("choosing other fileservers for an import")?;
-    if changed == 1 { tx.commit().await } else { Err(none(id)) }
+    .bind(id).bind(Json(fileservers)).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("updating an import's fileservers")?;
+    if changed == 1 { tx.commit().await } else { Err(import_not_found(id)) }
 }
 
-fn none(id: RepositoryId) -> DatabaseError {
-    DatabaseError::Refused(format!("no import of repository {id} is under way"))
+fn import_not_found(id: RepositoryId) -> DatabaseError {
+    DatabaseError::Rejected(format!("no import of repository {id} is in progress"))
 }
 
-/// An import under way, by the repository's future id.
+/// Returns the import in progress with this repository ID.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn import(db: &Database, id: RepositoryId) -> Result<Option<Import>> {
     let row: Option<ImportRow> = on!(db, p => sqlx::query_as(
         "/* repositories::import */ SELECT id, name, object_format, wanted, bytes, fileserver_ids \
            FROM imports WHERE id = $1",
     )
     .bind(id).fetch_optional(p).await)
-    .doing("reading an import")?;
+    .sql_context("reading an import")?;
     row.map(Import::try_from).transpose()
 }
 
-/// Forgets an import that will not be finished. Its number has a tombstone, so that copies of it that were published are
-/// known to be left over, and not taken for a repository that the database lost.
+/// Abandons an import and leaves a tombstone. The tombstone identifies published replicas as
+/// leftovers rather than a repository that the database lost.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn abandon_import(db: &Database, id: RepositoryId) -> Result<()> {
     let mut tx = Tx::begin(db).await?;
-    if let Some(name) = forget_import(&mut tx, id).await? {
+    if let Some(name) = delete_import(&mut tx, id).await? {
         within!(&mut tx, c => sqlx::query(
             "/* repositories::bury_import */ INSERT INTO tombstones (repository_id, name, removed_at) \
              SELECT $1, $2, now FROM clock",
         )
         .bind(id).bind(&name).execute(c).await.map(drop))
-        .doing("forgetting an import")?;
+        .sql_context("abandoning an import")?;
     }
     tx.commit().await
 }
 
-/// Takes the row of an import away; the name that it had.
-async fn forget_import(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>> {
+/// Deletes an import row and returns its name.
+async fn delete_import(tx: &mut Tx, id: RepositoryId) -> Result<Option<String>> {
     within!(tx, c => sqlx::query_scalar(
         "/* repositories::abandon_import */ DELETE FROM imports WHERE id = $1 RETURNING name",
     )
     .bind(id).fetch_optional(c).await)
-    .doing("forgetting an import")
+    .sql_context("deleting an import")
 }
 
-/// One transaction: the repository at version 1 with its checksum and seats, a live replica in sync and
-/// verified for each of `holders` (with bytes), and the import's row gone. `bytes` of the repository is
-/// the largest of theirs.
+/// Completes an import in one transaction. Creates the repository at version 1 and a live, in-sync,
+/// verified replica for each `(fileserver, bytes)` in `holders`, and deletes the import row. The
+/// repository's size is that of the largest replica.
 ///
 /// # Errors
-/// When there is no such import, fewer than a quorum of its seats are given, or the engine fails.
+/// Fails if the import does not exist or `holders` is less than a quorum, or on a database error.
 pub async fn finish_import(
     db: &Database,
     id: RepositoryId,
@@ -208,25 +210,25 @@ async fn try_finish(
     checksum: &Checksum,
     holders: &BTreeMap<FileserverId, i64>,
 ) -> Result<Repository> {
-    let doing = "finishing an import";
+    let context = "finishing an import";
     let mut tx = Tx::begin(db).await?;
     let row: Option<ImportRow> = within!(&mut tx, c => sqlx::query_as(
         "/* repositories::end_import */ DELETE FROM imports WHERE id = $1 \
          RETURNING id, name, object_format, wanted, bytes, fileserver_ids",
     )
     .bind(id).fetch_optional(c).await)
-    .doing(doing)?;
-    let import = Import::try_from(row.ok_or_else(|| none(id))?)?;
-    let needed = quorum(import.wanted);
+    .sql_context(context)?;
+    let import = Import::try_from(row.ok_or_else(|| import_not_found(id))?)?;
+    let needed = quorum(import.replication_factor);
     if holders.len() < needed as usize {
-        return Err(DatabaseError::Refused(format!(
-            "{} of {} copies are whole, and {needed} must be before {} exists",
+        return Err(DatabaseError::Rejected(format!(
+            "only {} of {} replicas are complete; {needed} are required to create {}",
             holders.len(),
-            import.wanted,
+            import.replication_factor,
             import.name
         )));
     }
-    refuse_taken(&mut tx, &import.name).await?;
+    ensure_name_unused(&mut tx, &import.name).await?;
     let bytes = holders.values().copied().max().unwrap_or_default();
     within!(&mut tx, c => sqlx::query(
         "/* repositories::create */ INSERT INTO repositories \
@@ -234,26 +236,26 @@ async fn try_finish(
          SELECT $1, $2, $3, $4, $5, $5, 1, $6, $7, now FROM clock",
     )
     .bind(id).bind(&import.name).bind(import.object_format.as_str()).bind(bytes)
-    .bind(i64::from(import.wanted)).bind(checksum.sum.to_vec()).bind(checksum.key)
+    .bind(i64::from(import.replication_factor)).bind(checksum.sum.to_vec()).bind(checksum.key)
     .execute(c).await.map(drop))
-    .doing(doing)?;
-    insert_copies(&mut tx, id, checksum, holders).await?;
-    let made = lock(&mut tx, id).await?.ok_or_else(|| none(id))?;
+    .sql_context(context)?;
+    insert_replicas(&mut tx, id, checksum, holders).await?;
+    let created = lock(&mut tx, id).await?.ok_or_else(|| import_not_found(id))?;
     tx.commit().await?;
-    Ok(made)
+    Ok(created)
 }
 
-/// The first copies, and no flag of what an inventory saw of them before they were known.
-async fn insert_copies(
+/// Inserts the initial replicas and clears inventory flags raised before they were known.
+async fn insert_replicas(
     tx: &mut Tx,
     id: RepositoryId,
     checksum: &Checksum,
     holders: &BTreeMap<FileserverId, i64>,
 ) -> Result<()> {
-    let doing = "finishing an import";
+    let context = "finishing an import";
     let holders: Vec<_> =
         holders.iter().map(|(id, bytes)| serde_json::json!({ "id": id, "bytes": bytes })).collect();
-    let text = tx.engine().text(
+    let sql = tx.engine().sql(
         "/* repositories::first_copies, sqlite */ INSERT INTO replicas (repository_id, fileserver_id, state, \
                 version, checksum, checksum_key, in_sync, bytes, verified_at, state_since) \
          SELECT $1, value->>'id', 'live', 1, $3, $4, TRUE, value->>'bytes', now, now \
@@ -263,13 +265,13 @@ async fn insert_copies(
          SELECT $1, h.id, 'live', 1, $3, $4, TRUE, h.bytes, now, now \
            FROM jsonb_to_recordset($2) AS h (id BIGINT, bytes BIGINT), clock",
     );
-    within!(&mut *tx, c => sqlx::query(text)
+    within!(&mut *tx, c => sqlx::query(sql)
         .bind(id).bind(Json(&holders)).bind(checksum.sum.to_vec()).bind(checksum.key)
         .execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(tx, c => sqlx::query(
         "/* repositories::no_flags */ DELETE FROM inventory WHERE repository_id = $1",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)
+    .sql_context(context)
 }

@@ -1,98 +1,98 @@
-//! Removing a repository, bringing it back, another name for it.
+//! Repository removal, undelete and rename.
 //!
-//! Removing is one transaction that touches no disk: the name is free at once, the replicas are
-//! marked and serve nothing from then on. Until its retention is over (a goal's business) the
-//! repository can be brought back as it was.
-use super::import::refuse_taken;
+//! Removal is one transaction and touches no disk. It frees the name immediately and takes the
+//! replicas out of service. The repository can be restored until its retention period, which a goal
+//! enforces, ends.
+use super::import::ensure_name_unused;
 use super::lock;
-use crate::database::purges::bury;
+use crate::database::purges::tombstone_if_empty;
 use crate::database::removal_markers;
 use crate::database::rows::{self, RepositoryRow};
 use crate::database::transaction::{Tx, retrying, within};
-use crate::database::{Database, DatabaseError, Doing, Result, on};
+use crate::database::{Database, DatabaseError, SqlContext, Result, on};
 use crate::model::Millis;
 use crate::model::fleet::Repository;
 use crate::model::id::RepositoryId;
 
-/// How long after a lost purge nothing is brought back: its worker may not have noticed yet, and the grants that
-/// it signed hold for a minute.
-const LOST_PURGE_MS: Millis = 120_000;
+/// How long a lost purge attempt blocks an undelete. Its worker may still be running, and its
+/// grants are valid for a minute.
+const LOST_PURGE_GRACE_MS: Millis = 120_000;
 
-/// Marks a repository removed and all its replicas with it; half-made copies are forgotten. One without any
-/// replica is gone at once. Returns it as it was.
+/// Marks a repository and its replicas as removed, and deletes the rows of unfinished replicas. A
+/// repository without replicas becomes a tombstone immediately. Returns its previous state.
 ///
 /// # Errors
-/// When there is no such repository, or the engine fails.
+/// Fails if the repository does not exist, or on a database error.
 pub async fn remove(db: &Database, id: RepositoryId) -> Result<Repository> {
     retrying!(try_remove(db, id).await)
 }
 
 async fn try_remove(db: &Database, id: RepositoryId) -> Result<Repository> {
-    let doing = "removing a repository";
+    let context = "removing a repository";
     let mut tx = Tx::begin(db).await?;
     let before = lock(&mut tx, id)
         .await?
         .filter(|row| row.removed_at.is_none())
-        .ok_or_else(|| DatabaseError::Refused(format!("there is no repository {id}")))?;
+        .ok_or_else(|| DatabaseError::Rejected(format!("repository {id} does not exist")))?;
     // Otherwise the name would redirect to an earlier, unrelated repository that had it.
-    keep_name(&mut tx, id).await?;
+    record_former_name(&mut tx, id).await?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::remove */ UPDATE repositories SET removed_at = (SELECT now FROM clock), \
            removed_name = name, name = '@' || CAST(id AS TEXT) WHERE id = $1",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::forget_half_made */ DELETE FROM replicas WHERE repository_id = $1 AND state = 'creating'",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)?;
-    // One whose removal was begun before is maybe gone: nothing is brought back from it.
+    .sql_context(context)?;
+    // A replica that was already being removed may be deleted and cannot be used for an undelete.
     within!(&mut tx, c => sqlx::query(
         "/* repositories::maybe_gone */ UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL \
           WHERE repository_id = $1 AND state = 'removing'",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::remove_replicas */ UPDATE replicas SET state = 'removing', \
            state_since = (SELECT now FROM clock) WHERE repository_id = $1 AND state <> 'removing'",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     removal_markers::enqueue(&mut tx, id, true).await?;
-    bury(&mut tx, id).await?;
+    tombstone_if_empty(&mut tx, id).await?;
     tx.commit().await?;
     Ok(before)
 }
 
-/// Brings a removed repository back under a name, with every replica that it had. Each is to be compared with its
-/// disk at once; one that was being purged is out of sync until it is made new.
+/// Restores a removed repository and all its replicas under `name`, and flags the replicas for
+/// verification. A replica that was being purged stays out of sync until it is rebuilt.
 ///
 /// # Errors
-/// When it is not removed, its name is taken or coming, a copy of it is being unlinked now, none is left, or the
-/// engine fails.
+/// Fails if the repository is not removed, the name is used by a repository or an import, a purge
+/// may be running, or no healthy replica remains, or on a database error.
 pub async fn undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
     retrying!(try_undelete(db, id, name).await)
 }
 
 async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Repository> {
-    let doing = "bringing a repository back";
+    let context = "restoring a repository";
     let mut tx = Tx::begin(db).await?;
     lock(&mut tx, id)
         .await?
         .filter(|row| row.removed_at.is_some())
-        .ok_or_else(|| DatabaseError::Refused(format!("repository {id} is not removed, or is gone")))?;
-    refuse_not_free(&mut tx, name).await?;
-    refuse_purged(&mut tx, id).await?;
+        .ok_or_else(|| DatabaseError::Rejected(format!("repository {id} is not removed or was already purged")))?;
+    ensure_name_available(&mut tx, name).await?;
+    ensure_restorable(&mut tx, id).await?;
     removal_markers::enqueue(&mut tx, id, false).await?;
-    keep_name(&mut tx, id).await?;
+    record_former_name(&mut tx, id).await?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::undelete */ UPDATE repositories SET removed_at = NULL, removed_name = NULL, name = $2 \
           WHERE id = $1",
     )
     .bind(id).bind(name).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     within!(&mut tx, c => sqlx::query(
         "/* repositories::undelete_replicas */ UPDATE replicas SET state = 'live', \
            state_since = (SELECT now FROM clock), \
@@ -101,8 +101,8 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
           WHERE repository_id = $1 AND state = 'removing'",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)?;
-    // Nobody looked at the disks meanwhile: their inventories passed these copies over.
+    .sql_context(context)?;
+    // Inventory comparisons skipped these replicas while the repository was removed.
     within!(&mut tx, c => sqlx::query(
         "/* repositories::doubt_all */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, since) \
          SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation, (SELECT now FROM clock) \
@@ -110,55 +110,57 @@ async fn try_undelete(db: &Database, id: RepositoryId, name: &str) -> Result<Rep
          ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     let after = lock(&mut tx, id).await?;
     tx.commit().await?;
-    after.ok_or_else(|| DatabaseError::Refused(format!("repository {id} is gone")))
+    after.ok_or_else(|| DatabaseError::Rejected(format!("repository {id} no longer exists")))
 }
 
-/// What is being unlinked cannot be brought back, and neither can what is gone.
-async fn refuse_purged(tx: &mut Tx, id: RepositoryId) -> Result<()> {
-    let (good, purging, lost): (i64, i64, i64) = within!(tx, c => sqlx::query_as(
+/// Fails if no healthy replica remains or a purge may be running.
+async fn ensure_restorable(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+    let (healthy, purging, lost): (i64, i64, i64) = within!(tx, c => sqlx::query_as(
         "/* repositories::refuse_purged */ SELECT \
             (SELECT count(*) FROM replicas WHERE repository_id = $1 AND in_sync), \
             (SELECT count(*) FROM attempts WHERE repository_id = $1 AND state = 'running'), \
             (SELECT count(*) FROM attempt_history WHERE repository_id = $1 AND step = 'purge' AND outcome = 'lost' \
                 AND finished_at > (SELECT now FROM clock) - $2)",
     )
-    .bind(id).bind(LOST_PURGE_MS).fetch_one(c).await)
-    .doing("looking what is left of a removed repository")?;
-    if good == 0 {
-        return Err(DatabaseError::Refused(format!("no good copy of repository {id} is left")));
+    .bind(id).bind(LOST_PURGE_GRACE_MS).fetch_one(c).await)
+    .sql_context("checking a removed repository's replicas")?;
+    if healthy == 0 {
+        return Err(DatabaseError::Rejected(format!("repository {id} has no healthy replica left")));
     }
     if purging + lost > 0 {
-        return Err(DatabaseError::Refused(format!(
-            "a copy of repository {id} is being unlinked: try again in two minutes"
+        return Err(DatabaseError::Rejected(format!(
+            "a replica of repository {id} is being purged; try again in two minutes"
         )));
     }
     Ok(())
 }
 
-/// Gives a repository another name.
+/// Renames a repository.
 ///
 /// # Errors
-/// When there is no such repository, the name is taken or coming, or the engine fails.
+/// Fails if the repository does not exist or the name is used by a repository or an import, or on a
+/// database error.
 pub async fn rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
     retrying!(try_rename(db, id, name).await)
 }
 
 async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
-    let doing = "renaming a repository";
+    let context = "renaming a repository";
     let mut tx = Tx::begin(db).await?;
     lock(&mut tx, id)
         .await?
         .filter(|row| row.removed_at.is_none())
-        .ok_or_else(|| DatabaseError::Refused(format!("there is no repository {id}")))?;
-    refuse_not_free(&mut tx, name).await?;
-    keep_name(&mut tx, id).await?;
+        .ok_or_else(|| DatabaseError::Rejected(format!("repository {id} does not exist")))?;
+    ensure_name_available(&mut tx, name).await?;
+    record_former_name(&mut tx, id).await?;
     within!(&mut tx, c => sqlx::query("/* repositories::rename */ UPDATE repositories SET name = $2 WHERE id = $1")
         .bind(id).bind(name).execute(c).await.map(drop))
-    .doing(doing)?;
-    // What stands beside each copy is written anew when it is verified: the database may have to be rebuilt from it.
+    .sql_context(context)?;
+    // Verification rewrites the name in each replica's metadata, which a database rebuild depends
+    // on.
     within!(&mut tx, c => sqlx::query(
         "/* repositories::renamed */ INSERT INTO inventory (repository_id, fileserver_id, found, generation, since) \
          SELECT r.repository_id, r.fileserver_id, 'changed', f.inventory_generation, (SELECT now FROM clock) \
@@ -167,28 +169,29 @@ async fn try_rename(db: &Database, id: RepositoryId, name: &str) -> Result<()> {
          ON CONFLICT (repository_id, fileserver_id) DO NOTHING",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing(doing)?;
+    .sql_context(context)?;
     tx.commit().await
 }
 
-/// A name for a repository that is there already is neither another one's nor that of an import under way, which
-/// could not end any more.
-async fn refuse_not_free(tx: &mut Tx, name: &str) -> Result<()> {
-    refuse_taken(tx, name).await?;
-    let coming: i64 = within!(tx, c => sqlx::query_scalar(
+/// Fails if a repository or an import in progress uses the name. Taking an import's name would
+/// prevent it from finishing.
+async fn ensure_name_available(tx: &mut Tx, name: &str) -> Result<()> {
+    ensure_name_unused(tx, name).await?;
+    let importing: i64 = within!(tx, c => sqlx::query_scalar(
         "/* repositories::name_is_coming */ SELECT count(*) FROM imports WHERE name = $1",
     )
     .bind(name).fetch_one(c).await)
-    .doing("looking whether a name is coming")?;
-    if coming > 0 {
-        return Err(DatabaseError::Refused(format!("an import of {name} is under way")));
+    .sql_context("checking for an import with the same name")?;
+    if importing > 0 {
+        return Err(DatabaseError::Rejected(format!("an import of {name} is in progress")));
     }
     Ok(())
 }
 
-/// Records the current name as a former name, for redirects and to recognize replicas that still store it.
-/// A removed repository released its name earlier, so it does not become the name's latest owner again.
-async fn keep_name(tx: &mut Tx, id: RepositoryId) -> Result<()> {
+/// Records the current name as a former name, for redirects and to recognize replicas that still
+/// store it. A removed repository released its name earlier, so it does not become the name's
+/// latest owner again.
+async fn record_former_name(tx: &mut Tx, id: RepositoryId) -> Result<()> {
     within!(tx, c => sqlx::query(
         "/* repositories::keep_name */ INSERT INTO former_names (repository_id, name, generation) \
          SELECT r.id, COALESCE(r.removed_name, r.name), \
@@ -198,26 +201,27 @@ async fn keep_name(tx: &mut Tx, id: RepositoryId) -> Result<()> {
           WHERE excluded.generation > former_names.generation",
     )
     .bind(id).execute(c).await.map(drop))
-    .doing("keeping the name that a repository had")
+    .sql_context("recording a former repository name")
 }
 
-/// Whether the repository with this number once had this name.
+/// Returns whether the repository formerly had this name.
 ///
 /// # Errors
-/// When the engine fails.
-pub async fn was_called(db: &Database, id: RepositoryId, name: &str) -> Result<bool> {
+/// Fails on a database error.
+pub async fn had_name(db: &Database, id: RepositoryId, name: &str) -> Result<bool> {
     let known: i64 = on!(db, p => sqlx::query_scalar(
         "/* repositories::was_called */ SELECT count(*) FROM former_names WHERE repository_id = $1 AND name = $2",
     )
     .bind(id).bind(name).fetch_one(p).await)
-    .doing("reading the names that a repository had")?;
+    .sql_context("reading former repository names")?;
     Ok(known > 0)
 }
 
-/// Removed repositories that had this name, the last removed first, under it.
+/// Returns the removed repositories that had this name, most recently removed first, each under
+/// that name.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn removed_by_name(db: &Database, name: &str) -> Result<Vec<Repository>> {
     let found: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
         "/* repositories::removed_by_name */ SELECT id, removed_name AS name, object_format, bytes, wanted, seats, \
@@ -225,14 +229,14 @@ pub async fn removed_by_name(db: &Database, name: &str) -> Result<Vec<Repository
            FROM repositories WHERE removed_name = $1 AND removed_at IS NOT NULL ORDER BY removed_at DESC LIMIT 100",
     )
     .bind(name).fetch_all(p).await)
-    .doing("looking up removed repositories")?;
-    rows::all(found)
+    .sql_context("looking up removed repositories")?;
+    rows::convert_all(found)
 }
 
-/// A page of removed repositories by number, after one, each under the name that it had.
+/// Returns a page of removed repositories with IDs above `after`, each under its last name.
 ///
 /// # Errors
-/// When the engine fails.
+/// Fails on a database error.
 pub async fn removed_page(db: &Database, after: RepositoryId, limit: i64) -> Result<Vec<Repository>> {
     let found: Vec<RepositoryRow> = on!(db, p => sqlx::query_as(
         "/* repositories::removed_page */ SELECT id, COALESCE(removed_name, name) AS name, object_format, bytes, \
@@ -240,6 +244,6 @@ pub async fn removed_page(db: &Database, after: RepositoryId, limit: i64) -> Res
            FROM repositories WHERE removed_at IS NOT NULL AND id > $1 ORDER BY id LIMIT $2",
     )
     .bind(after).bind(limit).fetch_all(p).await)
-    .doing("listing removed repositories")?;
-    rows::all(found)
+    .sql_context("listing removed repositories")?;
+    rows::convert_all(found)
 }

@@ -1,12 +1,12 @@
-//! Every SQL text of the room is prepared on the engines that it is for.
+//! Prepares every SQL statement of the database module on the engines that it targets.
 
 use crate::database::Engine;
-use crate::database::scratch::Scratch;
+use crate::database::scratch::ScratchDatabase;
 use sqlx::{Connection, Executor, PgConnection, SqliteConnection};
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
-/// One text, with the name that its comment gives.
+/// A statement and the label from its leading comment.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Statement {
     pub(crate) label: String,
@@ -21,14 +21,14 @@ impl Statement {
         }
     }
 
-    /// Makes the temporary table that others read.
-    pub(crate) fn makes_a_table(&self) -> bool {
+    /// Whether the statement creates a temporary table that other statements read.
+    pub(crate) fn creates_temp_table(&self) -> bool {
         self.text.contains("CREATE TEMP TABLE")
     }
 }
 
 fn sources(directory: &Path, found: &mut Vec<PathBuf>) {
-    for entry in std::fs::read_dir(directory).expect("the room's sources") {
+    for entry in std::fs::read_dir(directory).expect("the database module's sources") {
         let path = entry.expect("an entry").path();
         if path.is_dir() {
             if path.file_name().is_some_and(|name| name != "tests") {
@@ -40,7 +40,7 @@ fn sources(directory: &Path, found: &mut Vec<PathBuf>) {
     }
 }
 
-/// String literals that begin with a comment, unescaped as the compiler does.
+/// Extracts the string literals that start with an SQL comment, unescaped as by the compiler.
 fn literals(source: &str) -> Vec<String> {
     let mut texts = Vec::new();
     let mut rest = source;
@@ -89,36 +89,36 @@ pub(crate) fn statements() -> Vec<Statement> {
         }
     }
     assert!(statements.len() > 80, "only {} statements were found", statements.len());
-    statements.sort_by_key(|statement| (!statement.makes_a_table(), statement.label.clone()));
+    statements.sort_by_key(|statement| (!statement.creates_temp_table(), statement.label.clone()));
     statements
 }
 
 #[test]
-fn each_statement_has_a_name_of_its_own() {
+fn statement_labels_are_unique() {
     let statements = statements();
     let names: BTreeSet<&str> = statements.iter().map(|statement| statement.label.as_str()).collect();
-    assert_eq!(names.len(), statements.len(), "two texts have one name");
+    assert_eq!(names.len(), statements.len(), "two statements have the same label");
     for name in names {
         let plain = name.trim_end_matches(", sqlite").trim_end_matches(", postgres");
-        assert!(plain.split_once("::").is_some(), "{name:?} is not room::function");
+        assert!(plain.split_once("::").is_some(), "{name:?} is not of the form module::function");
     }
 }
 
 #[test]
-fn a_text_for_one_engine_has_its_twin_unless_only_one_needs_it() {
+fn sqlite_statements_have_postgres_counterparts() {
     let labels: BTreeSet<String> = statements().into_iter().map(|statement| statement.label).collect();
     for label in labels.iter().filter(|label| label.ends_with(", sqlite")) {
-        assert!(labels.contains(&label.replace(", sqlite", ", postgres")), "{label} has no twin");
+        assert!(labels.contains(&label.replace(", sqlite", ", postgres")), "{label} has no PostgreSQL counterpart");
     }
 }
 
 #[tokio::test]
-#[allow(clippy::disallowed_types, reason = "texts of this room, read from its sources")]
+#[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
 async fn every_statement_is_prepared_on_sqlite() {
-    let scratch = Scratch::sqlite().await.expect("a scratch database");
+    let scratch = ScratchDatabase::sqlite().await.expect("a scratch database");
     let path = scratch.url().replace("sqlite:", "sqlite://");
     let mut connection = SqliteConnection::connect(&path).await.expect("a connection");
-    for Statement { label, text } in statements().into_iter().filter(|one| one.is_for(Engine::Sqlite)) {
+    for Statement { label, text } in statements().into_iter().filter(|statement| statement.is_for(Engine::Sqlite)) {
         if text.contains("CREATE TEMP TABLE") {
             connection
                 .execute(sqlx::AssertSqlSafe(text))
@@ -133,11 +133,11 @@ async fn every_statement_is_prepared_on_sqlite() {
 }
 
 #[tokio::test]
-#[allow(clippy::disallowed_types, reason = "texts of this room, read from its sources")]
+#[allow(clippy::disallowed_types, reason = "statements are extracted from this module's source")]
 async fn every_statement_is_prepared_on_postgres() {
     let Some(scratch) = super::postgres().await else { return };
     let mut connection = PgConnection::connect(scratch.url()).await.expect("a connection");
-    for Statement { label, text } in statements().into_iter().filter(|one| one.is_for(Engine::Postgres)) {
+    for Statement { label, text } in statements().into_iter().filter(|statement| statement.is_for(Engine::Postgres)) {
         if text.contains("CREATE TEMP TABLE") {
             connection
                 .execute(sqlx::AssertSqlSafe(text))

@@ -1,15 +1,17 @@
-//! What was probably meant by a condition or a parameter that is none, in words of the command line.
+//! What was probably meant by a condition or a parameter that is none, in words of the command
+//! line.
 
 use super::{Condition, Draft};
-use crate::goal::Engine;
-use crate::goal::header::is_param;
-use crate::goal::text::{otherwise, quoted};
-use crate::goal::token::{Kind, Token, tokens};
+use crate::goal::SqlEngine;
+use crate::goal::header::is_valid_param_name;
+use crate::goal::diagnostic::{synonym, shell_quote};
+use crate::goal::token::{TokenKind, Token, tokenize};
 use crate::goal::value::Unit;
 use crate::model::goal::SubjectKind;
 use std::ops::Range;
 
-/// What stands before a parameter's name elsewhere; of two that begin alike the longer one comes first.
+/// What stands before a parameter's name elsewhere; of two that begin alike the longer one comes
+/// first.
 const SIGNS: [&str; 6] = ["${", "$", "{{", "{", "@", ":"];
 
 impl Draft<'_> {
@@ -20,7 +22,7 @@ impl Draft<'_> {
         if let Some(spelt) = self.misnamed().or_else(|| self.misspelt()) {
             return Some(spelt);
         }
-        let all = match tokens(source, 0, Engine::Sqlite) {
+        let all = match tokenize(source, 0, SqlEngine::Sqlite) {
             Ok(all) => all,
             Err(at) => return self.unclosed(at.offset),
         };
@@ -29,14 +31,14 @@ impl Draft<'_> {
         }
         let in_quotes = |name: &str| {
             let text = format!("':{name}'");
-            all.iter().any(|one| one.kind == Kind::Text && one.text(source) == text)
+            all.iter().any(|one| one.kind == TokenKind::Text && one.text(source) == text)
         };
         if let Some((name, _)) = self.params.iter().find(|(name, _)| in_quotes(name)) {
             return Some(format!(
                 "':{name}' is a text: write :{name} in the condition, without quotes around it"
             ));
         }
-        let params = all.iter().filter(|token| token.kind == Kind::Param);
+        let params = all.iter().filter(|token| token.kind == TokenKind::Param);
         let named: Vec<_> = params.map(|token| token.text(source).trim_start_matches(':')).collect();
         let unused = self.params.iter().map(|(name, _)| name.as_str()).find(|name| !named.contains(name));
         let unknown = named.iter().copied().find(|name| !self.is_given(name));
@@ -66,18 +68,19 @@ impl Draft<'_> {
 
     /// A parameter with a name that is none: `--param max-size=1GiB`.
     fn misnamed(&self) -> Option<String> {
-        let (name, value) = self.params.iter().find(|(name, _)| !is_param(name) && !name.starts_with(':'))?;
+        let (name, value) = self.params.iter().find(|(name, _)| !is_valid_param_name(name) && !name.starts_with(':'))?;
         let form = "a parameter's name has small letters, digits and _, and begins with a letter";
         let plain = name.to_lowercase().replace(['-', '.', ' '], "_");
-        if !is_param(&plain) {
+        if !is_valid_param_name(&plain) {
             return Some(format!("{form}: \"{name}\" is none"));
         }
         let condition = self.condition.replace(&format!(":{name}"), &format!(":{plain}"));
-        let param = quoted(&format!("{plain}={value}"));
-        Some(format!("{form}: write --where {} and --param {param}", quoted(&condition)))
+        let param = shell_quote(&format!("{plain}={value}"));
+        Some(format!("{form}: write --where {} and --param {param}", shell_quote(&condition)))
     }
 
-    /// A parameter in the condition as it is written elsewhere: `$size`, `{size}`, `:Size`. In a text anything stands.
+    /// A parameter in the condition as it is written elsewhere: `$size`, `{size}`, `:Size`. In a
+    /// text anything stands.
     fn misspelt(&self) -> Option<String> {
         let mut in_text = false;
         let code = self.condition.char_indices().filter(|(_, c)| {
@@ -89,10 +92,11 @@ impl Draft<'_> {
         let mut condition = self.condition.to_owned();
         condition.replace_range(at, &format!(":{name}"));
         let more = if self.is_given(&name) { String::new() } else { format!(" and --param {name}=VALUE") };
-        Some(format!("`{written}` is written :{name} here: write --where {}{more}", quoted(&condition)))
+        Some(format!("`{written}` is written :{name} here: write --where {}{more}", shell_quote(&condition)))
     }
 
-    /// The parameter that begins at a byte of the condition, if it is written otherwise than here, and its name.
+    /// The parameter that begins at a byte of the condition, if it is written otherwise than here,
+    /// and its name.
     fn elsewhere(&self, at: usize) -> Option<(Range<usize>, String)> {
         let (before, after) = self.condition.split_at_checked(at)?;
         let sign = SIGNS.into_iter().find(|sign| after.starts_with(*sign))?;
@@ -107,18 +111,20 @@ impl Draft<'_> {
         let closing = rest.get(length..)?.bytes().take_while(|byte| *byte == b'}').count();
         let written = after.get(..sign.len() + length + closing)?;
         // `::` is a cast.
-        let is_other = is_param(&name) && !before.ends_with(':') && written != format!(":{name}");
+        let is_other = is_valid_param_name(&name) && !before.ends_with(':') && written != format!(":{name}");
         is_other.then(|| (at..at + written.len(), name))
     }
 
-    /// `bytes > '1GiB`: a size needs no quotes, and here one is missing. `at`: where the text begins that does not end.
+    /// `bytes > '1GiB`: a size needs no quotes, and here one is missing. `at`: where the text
+    /// begins that does not end.
     fn unclosed(&self, at: usize) -> Option<String> {
         let value = self.condition.get(at..)?.strip_prefix('\'')?.trim();
         Unit::of(value)?;
         Some(self.with_param(at..self.condition.len(), value, None))
     }
 
-    /// What to write where a size or a duration stands in the condition itself. `unused`: a parameter without a place.
+    /// What to write where a size or a duration stands in the condition itself. `unused`: a
+    /// parameter without a place.
     fn with_param(&self, mut at: Range<usize>, value: &str, unused: Option<&str>) -> String {
         let free = ["most", "other"].into_iter().find(|one| !self.is_given(one)).unwrap_or("third");
         let name = unused.unwrap_or(free);
@@ -126,16 +132,17 @@ impl Draft<'_> {
         at.start -= usize::from(self.condition.get(..at.start).is_some_and(|before| before.ends_with(':')));
         let mut condition = self.condition.to_owned();
         condition.replace_range(at, &format!(":{name}"));
-        let condition = quoted(&self.with_bytes(condition.trim()));
+        let condition = shell_quote(&self.with_bytes(condition.trim()));
         format!("SQL has no units: write --where {condition} and --param {name}={value}")
     }
 
-    /// A condition with the column of a size as the tables call it: whoever is told of one slip is told of both.
+    /// A condition with the column of a size as the tables call it: whoever is told of one slip is
+    /// told of both.
     fn with_bytes(&self, condition: &str) -> String {
         let mut text = condition.to_owned();
-        let all = tokens(condition, 0, Engine::Sqlite).unwrap_or_default();
+        let all = tokenize(condition, 0, SqlEngine::Sqlite).unwrap_or_default();
         let is_size =
-            |token: &&Token| token.kind == Kind::Word && otherwise(&token.name(condition)) == Some("bytes");
+            |token: &&Token| token.kind == TokenKind::Word && synonym(&token.name(condition)) == Some("bytes");
         if self.subject != SubjectKind::Fileserver {
             for token in all.iter().rev().filter(is_size) {
                 text.replace_range(token.start..token.end, "bytes");
@@ -152,7 +159,7 @@ impl Draft<'_> {
         if let Some((_, word)) = pairs.find(|(sign, word)| is_sign(sign) && word.is(source, unused)) {
             let mut condition = source.to_owned();
             condition.insert(word.start, ':');
-            return format!("a parameter is written :{unused}: write --where {}", quoted(&condition));
+            return format!("a parameter is written :{unused}: write --where {}", shell_quote(&condition));
         }
         let why = if all.iter().any(is_sign) {
             "write it where its value is meant"
@@ -166,7 +173,7 @@ impl Draft<'_> {
 
     /// Where the first size or duration stands in the condition itself: `1GiB`, `1 GiB`.
     fn sized(&self, all: &[Token]) -> Option<Range<usize>> {
-        all.iter().enumerate().filter(|(_, token)| token.kind == Kind::Number).find_map(|(at, number)| {
+        all.iter().enumerate().filter(|(_, token)| token.kind == TokenKind::Number).find_map(|(at, number)| {
             let ends = [Some(number), all.get(at + 1)].into_iter().flatten();
             ends.map(|last| number.start..last.end)
                 .find(|range| self.condition.get(range.clone()).is_some_and(|text| Unit::of(text).is_some()))

@@ -37,7 +37,7 @@ fn what_is_drafted_reads_well_and_needs_no_remark() {
     ];
     for (subject, condition) in about {
         let texts = Draft { subject, condition, why: Some("It is so."), ..SMALL }.texts().unwrap();
-        for engine in [Engine::Sqlite, Engine::Postgres] {
+        for engine in [SqlEngine::Sqlite, SqlEngine::Postgres] {
             let path = Path::new("repositories-are-small.sql");
             let goal = Goal::parse(path, &texts.goal, engine).unwrap();
             assert_eq!(goal.summary, "Repositories are small.");

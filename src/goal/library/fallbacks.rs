@@ -1,15 +1,15 @@
-//! Versions of goals to which edits gave way, for all libraries of one process: one that did not see a version while it
-//! stood on disk would have nothing to fall back on.
+//! Fallback versions of rolled-back goals, shared by all libraries in a process. A library that
+//! never saw the previous version on disk would otherwise have nothing to roll back to.
 
 use crate::goal::Goal;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
-/// The last one of each goal; clones share them.
+/// The latest fallback version of each goal. Clones share state.
 #[derive(Debug, Clone, Default)]
-pub struct Fallbacks(Arc<Mutex<BTreeMap<String, Arc<Goal>>>>);
+pub struct FallbackVersions(Arc<Mutex<BTreeMap<String, Arc<Goal>>>>);
 
-impl Fallbacks {
+impl FallbackVersions {
     pub(super) fn put(&self, goal: &Arc<Goal>) {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         all.insert(goal.name.clone(), Arc::clone(goal));

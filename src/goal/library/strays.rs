@@ -31,7 +31,8 @@ pub fn fixture_astray(directory: &Path, goal: &str) -> Option<PathBuf> {
     named(directory, goal, is_it).find(|path| *path != place)
 }
 
-/// Files that say that they are goals, of names that no goal of the directory has; a sentence for each.
+/// Files that say that they are goals, of names that no goal of the directory has; a sentence for
+/// each.
 #[must_use]
 pub fn strays(directory: &Path) -> Vec<String> {
     let of = |path: &Path| Some(stem(path)?.0.to_owned());
@@ -64,7 +65,8 @@ fn named(directory: &Path, name: &str, is_kind: impl Fn(&str) -> bool) -> impl I
     places(directory).flat_map(|place| files(&place)).filter(called)
 }
 
-/// The directories below, the one above, `goals` beside that one (`./goals` beside `./trued-data`), and itself.
+/// The directories below, the one above, `goals` beside that one (`./goals` beside `./trued-data`),
+/// and itself.
 fn places(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let below = std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path());
     let below = below.filter(|path| path.is_dir()).take(PLACES);

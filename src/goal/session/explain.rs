@@ -1,9 +1,10 @@
-//! An engine's error as a person needs it: the place in the file, the code, and the name that was meant.
+//! An engine's error as a person needs it: the place in the file, the code, and the name that was
+//! meant.
 
-use super::Problem;
+use super::GoalError;
 use crate::goal::file::stem;
-use crate::goal::sql::Query;
-use crate::goal::{Engine, Goal, sqlstate};
+use crate::goal::sql::GoalQuery;
+use crate::goal::{SqlEngine, Goal, sqlstate};
 use about::About;
 
 mod about;
@@ -16,7 +17,7 @@ pub use places::{find_word, words_at};
 /// What an engine said about a query.
 pub struct Said {
     /// Which one.
-    pub engine: Engine,
+    pub engine: SqlEngine,
     /// In its words.
     pub message: String,
     /// SQLSTATE.
@@ -40,7 +41,7 @@ pub struct Names {
 }
 
 /// The error that people see.
-pub fn problem(goal: &Goal, query: &Query, said: &Said, names: &Names) -> Problem {
+pub fn problem(goal: &Goal, query: &GoalQuery, said: &Said, names: &Names) -> GoalError {
     let about = About::of(&said.message);
     let place = about.as_ref().and_then(|about| places::of(&query.text, about));
     let offset = said.offset.or_else(|| place.map(|at| query.file_offset(at)));
@@ -50,13 +51,14 @@ pub fn problem(goal: &Goal, query: &Query, said: &Said, names: &Names) -> Proble
     let hint = || said.hint.as_deref().unwrap_or_else(|| sqlstate::hint(&said.code));
     let more = if near.is_empty() { format!("; {}", hint()) } else { near };
     let offset = offset.unwrap_or_else(|| query.file_offset(0));
-    Problem::text(goal.at(offset, format!("{} ({}){more}", said.message, said.code)))
+    GoalError::definition(goal.format_error(offset, format!("{} ({}){more}", said.message, said.code)))
 }
 
-/// A variant for the other engine is not read here at all, so that nothing in it needs to be changed for this one.
-fn of_the_variant(goal: &Goal, engine: Engine) -> Option<String> {
+/// A variant for the other engine is not read here at all, so that nothing in it needs to be
+/// changed for this one.
+fn of_the_variant(goal: &Goal, engine: SqlEngine) -> Option<String> {
     let (_, only) = stem(&goal.path)?;
-    let is_other = goal.asks_fleet() && only? == Engine::Postgres && engine == Engine::Sqlite;
+    let is_other = goal.uses_fleet_database() && only? == SqlEngine::Postgres && engine == SqlEngine::Sqlite;
     is_other.then(|| {
         "; this variant is for PostgreSQL, and this fleet is on SQLite, so it is not used here: `trued goal test \
          --postgres URL` tries it"

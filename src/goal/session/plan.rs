@@ -1,88 +1,91 @@
-//! How an engine would answer a goal's query: its plan for people, its cost, and the large tables that it would read
-//! whole. Nothing is run. A small fleet's planner rightly reads whole tables, so on PostgreSQL a second plan is asked
-//! for with that forbidden: what is read whole even then will be read whole when the fleet has grown.
+//! Query plans for goals: the readable plan, its cost and the large tables that it would scan.
+//! Nothing is executed.
+//!
+//! On a small fleet the planner rightly prefers sequential scans. On PostgreSQL a second plan is
+//! therefore requested with them disabled, which shows the scans that will remain when the fleet
+//! grows.
 
 use super::{
-    CHECK_TIMEOUT, Place, Problem, Source, plain, postgres, recheck_text, recheck_values, sample, sqlite,
-    within,
+    CHECK_TIMEOUT, GoalDatabase, GoalError, GoalEvaluator, numbered_placeholder, postgres, recheck_text, recheck_values, dummy_subject, sqlite,
+    with_timeout,
 };
 use crate::goal::Goal;
 use crate::goal::file::Population;
-use crate::goal::sql::Query;
-use crate::goal::value::Value;
+use crate::goal::sql::GoalQuery;
+use crate::goal::value::ParamValue;
 use serde::{Deserialize, Serialize};
 
-/// Tables that grow with the fleet or with time: reading one whole takes seconds, every two minutes.
-pub const LARGE: [&str; 5] = ["repositories", "replicas", "finding_history", "attempt_history", "audit"];
+/// Tables that grow with the fleet or over time. Scanning one takes seconds, on every evaluation.
+pub const LARGE_TABLES: [&str; 5] = ["repositories", "replicas", "finding_history", "attempt_history", "audit"];
 
-/// Rows from which any table is large.
-pub const MANY: i64 = 100_000;
+/// Row count from which any table is considered large.
+pub const LARGE_ROW_COUNT: i64 = 100_000;
 
-/// A query's plan.
+/// The query plan of a goal.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Plan {
-    /// In the engine's words, indented by depth.
+pub struct QueryPlan {
+    /// The engine's plan output, indented by depth.
     pub lines: Vec<String>,
-    /// The planner's estimate in its own unit; SQLite gives none.
+    /// The planner's cost estimate in its own unit. Absent on SQLite.
     pub cost: Option<f64>,
-    /// Large tables that would be read whole.
-    pub scans: Vec<Scan>,
-    /// Those that its population's query would read whole, each time before it.
+    /// Large tables that the query would scan in full.
+    pub scans: Vec<TableScan>,
+    /// Large tables that the population query would scan before each evaluation.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub population_scans: Vec<Scan>,
-    /// Those that the question for one subject would read whole, each time before a repair.
+    pub population_scans: Vec<TableScan>,
+    /// Large tables that the recheck would scan before each repair.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub recheck_scans: Vec<Scan>,
+    pub recheck_scans: Vec<TableScan>,
 }
 
-/// A large table that would be read whole.
+/// A full scan of a large table.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize, utoipa::ToSchema)]
-pub struct Scan {
-    /// Its name.
+pub struct TableScan {
+    /// Table name.
     pub table: String,
-    /// Its rows now, where they are counted.
+    /// Current row count, if a counter exists.
     pub rows: Option<i64>,
 }
 
-impl Source {
-    /// Asks the engine how it would answer; runs nothing.
+impl GoalEvaluator {
+    /// Fetches a goal's query plan without executing the query.
     ///
     /// # Errors
-    /// As the check.
-    pub async fn plan(&self, goal: &Goal) -> Result<Plan, Problem> {
-        let place = self.place(goal)?;
-        let trace = postgres::Trace::default();
-        let asking = async {
-            match place {
-                Place::Sqlite(door) => sqlite::plan::plan(door, goal).await,
-                Place::Postgres(door) => postgres::plan::plan(door, goal, &trace).await,
+    /// Fails if the query cannot be prepared.
+    pub async fn plan(&self, goal: &Goal) -> Result<QueryPlan, GoalError> {
+        let database = self.database(goal)?;
+        let backend = postgres::BackendHandle::default();
+        let query = async {
+            match database {
+                GoalDatabase::Sqlite(connector) => sqlite::plan::plan(connector, goal).await,
+                GoalDatabase::Postgres(connector) => postgres::plan::plan(connector, goal, &backend).await,
             }
         };
-        within(goal, place, CHECK_TIMEOUT, &trace, asking).await
+        with_timeout(goal, database, CHECK_TIMEOUT, &backend, query).await
     }
 }
 
-/// The query that counts what a goal looks at, where it gives one.
-pub(super) const fn population(goal: &Goal) -> Option<&Query> {
+/// Returns the goal's population query, if it has one.
+pub(super) const fn population(goal: &Goal) -> Option<&GoalQuery> {
     match &goal.population {
         Some(Population::Query(query)) => Some(query),
         _ => None,
     }
 }
 
-/// The question for one subject and what it is bound to, as a worker asks it before each repair; none of a goal that
-/// has no repair.
-pub(super) fn recheck(goal: &Goal) -> Result<Option<(String, Vec<Value>)>, Problem> {
+/// Returns the recheck query and its values as a worker would run it, or `None` if the goal has no
+/// repair.
+pub(super) fn recheck(goal: &Goal) -> Result<Option<(String, Vec<ParamValue>)>, GoalError> {
     if goal.repair.is_none() {
         return Ok(None);
     }
-    Ok(Some((recheck_text(goal, plain).0, recheck_values(goal, &sample(goal), 0)?)))
+    Ok(Some((recheck_text(goal, numbered_placeholder).0, recheck_values(goal, &dummy_subject(goal), 0)?)))
 }
 
-/// Tables that are read whole, each once, with the rows that the fleet's counters have of them.
-pub(super) fn scans(tables: Vec<String>, counters: &[(String, i64)]) -> Vec<Scan> {
+/// Deduplicates scanned tables and adds their row counts from the fleet's counters.
+pub(super) fn scans(tables: Vec<String>, counters: &[(String, i64)]) -> Vec<TableScan> {
     let rows = |table: &str| counters.iter().find(|(name, _)| name == table).map(|(_, rows)| *rows);
-    let mut scans: Vec<_> = tables.into_iter().map(|table| Scan { rows: rows(&table), table }).collect();
+    let mut scans: Vec<_> = tables.into_iter().map(|table| TableScan { rows: rows(&table), table }).collect();
     scans.sort();
     scans.dedup();
     scans

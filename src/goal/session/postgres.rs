@@ -1,21 +1,22 @@
-//! A session on PostgreSQL: a connection that nobody else uses, one read-only transaction, deadlines kept by the server.
+//! Goal sessions on PostgreSQL: a dedicated connection, one read-only transaction and server-side
+//! timeouts.
 //!
-//! One snapshot holds the moment, the population and the rows. No statement is cached:
-//! after a change of a table a cached plan would fail for ever. A connection that is dropped leaves its
-//! query running until `statement_timeout`; that is why the server has the deadline too.
+//! The timestamp, population and rows come from one snapshot. Statements are not cached, because a
+//! cached plan would fail forever after a schema change. The server enforces the timeout too,
+//! because a dropped connection leaves its query running until `statement_timeout`.
 
 use super::explain::{self, Known, Names, Said};
-use super::source::{Host, Login};
+use super::evaluator::{AddressProvider, LoginProvider};
 use super::{
-    Evaluated, OPENING, Problem, Sending, Taker, bindings, duration, no_count, plain, queries, recheck_text,
-    recheck_values, run_time, sample,
+    EvaluationSummary, CONNECT_TIMEOUT, GoalError, RowBatcher, RowSink, bindings, duration, invalid_population, numbered_placeholder, queries, recheck_text,
+    recheck_values, dynamic_sql, dummy_subject,
 };
-use crate::goal::contract::{Column, Type};
+use crate::goal::contract::{Column, ColumnType};
 use crate::goal::file::Population;
-use crate::goal::sql::Query;
+use crate::goal::sql::GoalQuery;
 use crate::goal::sqlstate::CANCELLED;
-use crate::goal::value::Value;
-use crate::goal::{Engine, Goal};
+use crate::goal::value::ParamValue;
+use crate::goal::{SqlEngine, Goal};
 use crate::model::Millis;
 use crate::model::finding::Subject;
 use futures::TryStreamExt as _;
@@ -26,39 +27,39 @@ use sqlx::{
 };
 use std::sync::{Arc, Mutex, PoisonError};
 
-mod entry;
+mod login;
 mod idle;
-pub mod kept;
+pub mod batch_recheck;
 pub mod plan;
-mod shape;
+mod layout;
 
-use entry::{Entry, is_no_entry};
-use idle::Idle;
-use shape::Shape;
+use login::{PgLogin, is_auth_error};
+use idle::SessionPool;
+use layout::RowLayout;
 
-/// Classes of SQLSTATE that say that the text is at fault: wrong data, not supported, a transaction that may not
-/// write, wrong syntax or names, a limit of the program itself.
-const TEXT_CLASSES: [&str; 6] = ["21", "22", "0A", "25", "42", "54"];
+/// SQLSTATE classes that blame the goal's definition: bad cardinality or data, unsupported
+/// features, writes in a read-only transaction, syntax or name errors, and exceeded limits.
+const DEFINITION_ERROR_CLASSES: [&str; 6] = ["21", "22", "0A", "25", "42", "54"];
 
-/// A database on a server.
+/// Opens goal sessions on a PostgreSQL database.
 #[derive(Clone)]
-pub struct Door {
-    goals: Entry,
-    /// Who ends a session that does not end itself: the main role.
-    keeper: Entry,
-    /// Whether it is the fleet's.
-    fleet: bool,
-    /// Where it is now, if it may move.
-    host: Option<Arc<Host>>,
-    /// Sessions between two evaluations; none: each is closed.
-    idle: Option<Idle>,
+pub struct PgConnector {
+    goals: PgLogin,
+    /// Login of the main role, used to terminate runaway sessions.
+    admin: PgLogin,
+    /// Whether this is the fleet's database.
+    is_fleet: bool,
+    /// Provides the current address, if the database can fail over.
+    host: Option<Arc<AddressProvider>>,
+    /// Pool of idle sessions. If `None`, each session is closed after use.
+    idle: Option<SessionPool>,
 }
 
-/// Which of the server's sessions a question has, so that it can be ended from outside.
+/// Identifies the server backend that runs a query, so that another connection can terminate it.
 #[derive(Debug, Default)]
-pub struct Trace(Mutex<Option<(i32, String)>>);
+pub struct BackendHandle(Mutex<Option<(i32, String)>>);
 
-impl Trace {
+impl BackendHandle {
     fn set(&self, session: (i32, String)) {
         *self.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(session);
     }
@@ -68,56 +69,56 @@ impl Trace {
     }
 }
 
-impl Door {
-    pub fn new(options: PgConnectOptions, fleet: bool) -> Self {
+impl PgConnector {
+    pub fn new(options: PgConnectOptions, is_fleet: bool) -> Self {
         let options = self::options(options);
-        let keeper = Entry::new(options.clone().application_name("trued goal keeper"));
-        Self { goals: Entry::new(options), keeper, fleet, host: None, idle: None }
+        let admin = PgLogin::new(options.clone().application_name("trued goal keeper"));
+        Self { goals: PgLogin::new(options), admin, is_fleet, host: None, idle: None }
     }
 
-    /// Sessions log in otherwise; the keeper stays who it is.
+    /// Changes the connection options of goal sessions. The admin login is unaffected.
     pub fn login(&mut self, change: impl FnOnce(PgConnectOptions) -> PgConnectOptions) {
-        self.goals = Entry::new(change(self.goals.options()));
+        self.goals = PgLogin::new(change(self.goals.options()));
     }
 
-    /// Who knows what sessions log in with now.
-    pub fn login_again(&mut self, login: Arc<Login>) {
-        self.goals.follow(login);
+    /// Sets the provider of fresh credentials for goal sessions.
+    pub fn set_login_provider(&mut self, login: Arc<LoginProvider>) {
+        self.goals.set_provider(login);
     }
 
-    /// Who knows what the keeper logs in with now.
-    pub fn keeper_again(&mut self, login: Arc<Login>) {
-        self.keeper.follow(login);
+    /// Sets the provider of fresh credentials for the admin login.
+    pub fn set_admin_login_provider(&mut self, login: Arc<LoginProvider>) {
+        self.admin.set_provider(login);
     }
 
-    /// Sessions go where the database is at the time.
-    pub fn follow(&mut self, host: Arc<Host>) {
+    /// Makes sessions connect to the database's current address.
+    pub fn follow(&mut self, host: Arc<AddressProvider>) {
         self.host = Some(host);
     }
 
-    /// An evaluation leaves its session to the next one.
+    /// Enables session reuse between evaluations.
     pub fn reuse(&mut self) {
-        self.idle = Some(Idle::default());
+        self.idle = Some(SessionPool::default());
     }
 
-    fn place(&self) -> Option<(String, u16)> {
+    fn address(&self) -> Option<(String, u16)> {
         self.host.as_ref().and_then(|host| host())
     }
 
-    /// Ends a session that went on past its deadline. The server says what it is by its number and its start, so
-    /// that another one of the same number is left alone.
-    pub async fn end(&self, trace: &Trace) {
-        let Some((number, start)) = trace.take() else { return };
-        let ending = async {
-            let mut connection = self.keeper.connect(self.place()).await?;
+    /// Terminates a session that exceeded its deadline. It is identified by PID and start time, so
+    /// that a reused PID is not affected.
+    pub async fn terminate(&self, backend: &BackendHandle) {
+        let Some((number, start)) = backend.take() else { return };
+        let terminating = async {
+            let mut connection = self.admin.connect(self.address()).await?;
             let text = "/* goal.end */ SELECT pg_terminate_backend(pid) FROM pg_stat_activity
                          WHERE pid = $1 AND backend_start::text = $2";
-            let asked = sqlx::query(text).bind(number).bind(start).persistent(false);
-            asked.execute(&mut connection).await?;
+            let statement = sqlx::query(text).bind(number).bind(start).persistent(false);
+            statement.execute(&mut connection).await?;
             connection.close().await
         };
-        if let Ok(Err(error)) = tokio::time::timeout(OPENING, ending).await {
-            tracing::warn!(%error, "a goal's session went on past its deadline and could not be ended");
+        if let Ok(Err(error)) = tokio::time::timeout(CONNECT_TIMEOUT, terminating).await {
+            tracing::warn!(%error, "cannot terminate a goal session that exceeded its deadline");
         }
     }
 }
@@ -126,81 +127,84 @@ pub fn options(options: PgConnectOptions) -> PgConnectOptions {
     options.statement_cache_capacity(0).application_name("trued goal").disable_statement_logging()
 }
 
-enum Failed {
-    Problem(Problem),
-    /// And how many bytes stand before the goal's own text, or that it was another text.
+enum SessionError {
+    Problem(GoalError),
+    /// A SQL error and the length of the prefix before the goal's text, or `None` if another
+    /// statement failed.
     Sql(sqlx::Error, Option<usize>),
 }
 
-impl From<sqlx::Error> for Failed {
+impl From<sqlx::Error> for SessionError {
     fn from(error: sqlx::Error) -> Self {
         Self::Sql(error, None)
     }
 }
 
-impl From<Problem> for Failed {
-    fn from(problem: Problem) -> Self {
+impl From<GoalError> for SessionError {
+    fn from(problem: GoalError) -> Self {
         Self::Problem(problem)
     }
 }
 
-/// Opens a connection and begins a transaction that can only read and that the server ends.
-async fn open(door: &Door, timeout: Millis, trace: &Trace) -> Result<PgConnection, Problem> {
+/// Opens a connection and begins a read-only transaction with server-side timeouts.
+async fn open(connector: &PgConnector, timeout: Millis, backend: &BackendHandle) -> Result<PgConnection, GoalError> {
     let opening = async {
-        let mut connection = door.goals.connect(door.place()).await?;
-        begin(&mut connection, door.fleet, timeout).await?;
-        // Not the view: to plan its joins is dearer than most goals are.
+        let mut connection = connector.goals.connect(connector.address()).await?;
+        begin(&mut connection, connector.is_fleet, timeout).await?;
+        // Avoid the `pg_stat_activity` view: planning its joins costs more than most goals.
         let text =
             "/* goal.session */ SELECT pid, backend_start::text FROM pg_stat_get_activity(pg_backend_pid())";
-        trace.set(sqlx::query_as(text).fetch_one(&mut connection).await?);
+        backend.set(sqlx::query_as(text).fetch_one(&mut connection).await?);
         Ok(connection)
     };
-    let opened = tokio::time::timeout(duration(timeout).min(OPENING), opening).await;
-    opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| away(&error))
+    let opened = tokio::time::timeout(duration(timeout).min(CONNECT_TIMEOUT), opening).await;
+    opened.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(|error| unavailable(&error))
 }
 
-async fn begin(connection: &mut PgConnection, fleet: bool, timeout: Millis) -> Result<(), sqlx::Error> {
-    let text = if fleet {
-        // A session that nobody waits for any more ends before its timeout.
+async fn begin(connection: &mut PgConnection, is_fleet: bool, timeout: Millis) -> Result<(), sqlx::Error> {
+    let text = if is_fleet {
+        // End the query early if the client has disconnected.
         "/* goal.begin */ BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY; \
          SET LOCAL client_connection_check_interval = '1s'"
     } else {
         "/* goal.begin */ BEGIN ISOLATION LEVEL REPEATABLE READ READ ONLY"
     };
     sqlx::raw_sql(text).execute(&mut *connection).await?;
-    bound(connection, timeout).await
+    set_limits(connection, timeout).await
 }
 
-fn away(error: &sqlx::Error) -> Problem {
+fn unavailable(error: &sqlx::Error) -> GoalError {
     let message = match error {
-        sqlx::Error::PoolTimedOut => "the database does not answer".to_owned(),
+        sqlx::Error::PoolTimedOut => "the database did not respond".to_owned(),
         error => error.to_string(),
     };
-    // The role is gone or has another password, as in a database that was restored on another server.
-    let hint = if is_no_entry(error) { "; `trued migrate` mends the goals' role" } else { "" };
-    Problem::away(format!("goals cannot be asked: {message}{hint}"))
+    // The role is missing or has another password, for example after a restore on another server.
+    let hint = if is_auth_error(error) { "; run `trued migrate` to repair the goal role" } else { "" };
+    GoalError::unavailable(format!("cannot run goal queries: {message}{hint}"))
 }
 
-/// The limits, before each query: one that turned them off did so for itself at most. No function is called for
-/// it, so that the one that changes settings need not be the role's to call.
-async fn bound(connection: &mut PgConnection, timeout: Millis) -> Result<(), sqlx::Error> {
+/// Sets the limits before each query, so that a query that disables them affects only itself. Uses
+/// `SET` so that the role does not need permission to call `set_config`.
+async fn set_limits(connection: &mut PgConnection, timeout: Millis) -> Result<(), sqlx::Error> {
     let text = format!(
         "/* goal.bounds */ SET TRANSACTION READ ONLY; SET LOCAL statement_timeout = {timeout}; \
          SET LOCAL lock_timeout = {timeout}; SET LOCAL idle_in_transaction_session_timeout = {timeout}; \
          SET LOCAL standard_conforming_strings = on; SET LOCAL jit = off"
     );
-    sqlx::raw_sql(run_time(text)).execute(connection).await.map(drop)
+    sqlx::raw_sql(dynamic_sql(text)).execute(connection).await.map(drop)
 }
 
-/// Keeps a goal to one process of the fleet's server, which pushes need too: for some thousand rows, to start more is dearer
-/// than the rows. And has one over suspects look them up: as it is installed the server reckons with disks that turn, and
-/// from one suspect in some hundred repositories on it reads all of them, for each goal. A merge join would do so too,
-/// where it looks for the first row that meets a condition and there is none.
-async fn steer(connection: &mut PgConnection, goal: &Goal) -> Result<(), sqlx::Error> {
-    let text = if goal.suspects {
+/// Tunes the planner. Goals on the fleet's database use no parallel workers, which compete with
+/// pushes and cost more than they save on a few thousand rows.
+///
+/// Goals over candidates are steered towards index lookups. The default costs assume spinning disks
+/// and switch to a full scan once one repository in a few hundred is a candidate. A merge join also
+/// scans everything if no row matches.
+async fn tune_planner(connection: &mut PgConnection, goal: &Goal) -> Result<(), sqlx::Error> {
+    let text = if goal.candidates_only {
         "/* goal.steer */ SET LOCAL random_page_cost = 1.1; SET LOCAL seq_page_cost = 1; \
          SET LOCAL enable_mergejoin = off; SET LOCAL max_parallel_workers_per_gather = 0"
-    } else if goal.asks_fleet() {
+    } else if goal.uses_fleet_database() {
         "/* goal.steer */ SET LOCAL max_parallel_workers_per_gather = 0"
     } else {
         return Ok(());
@@ -209,25 +213,25 @@ async fn steer(connection: &mut PgConnection, goal: &Goal) -> Result<(), sqlx::E
 }
 
 async fn close(connection: PgConnection) {
-    // What is left of the session ends with its socket, whether or not the server hears a farewell.
+    // The session ends with its socket even if the terminate message is lost.
     if let Err(error) = connection.close().await {
-        tracing::debug!(error = %error, "a goal's session was not closed politely");
+        tracing::debug!(error = %error, "goal session was not closed cleanly");
     }
 }
 
-pub async fn check(door: &Door, goal: &Goal, trace: &Trace) -> Result<Vec<Column>, Problem> {
-    let mut connection = open(door, super::CHECK_TIMEOUT, trace).await?;
+pub async fn check(connector: &PgConnector, goal: &Goal, backend: &BackendHandle) -> Result<Vec<Column>, GoalError> {
+    let mut connection = open(connector, super::CHECK_TIMEOUT, backend).await?;
     let mut columns = None;
     for query in queries(goal) {
-        let values = bindings(goal, query, 0, Some(&sample(goal)))?;
+        let values = bindings(goal, query, 0, Some(&dummy_subject(goal)))?;
         let types: Vec<PgTypeInfo> = values.iter().map(type_of).collect();
-        match (&mut connection).prepare_with(run_time(query.text.clone()), &types).await {
+        match (&mut connection).prepare_with(dynamic_sql(query.text.clone()), &types).await {
             Ok(prepared) => {
                 columns.get_or_insert_with(|| prepared.columns().iter().map(column).collect());
             }
             Err(error) => {
-                let failed = Failed::Sql(error, Some(0));
-                return Err(explained(connection, goal, query, failed, super::CHECK_TIMEOUT).await);
+                let failed = SessionError::Sql(error, Some(0));
+                return Err(explain_error(connection, goal, query, failed, super::CHECK_TIMEOUT).await);
             }
         }
     }
@@ -237,81 +241,81 @@ pub async fn check(door: &Door, goal: &Goal, trace: &Trace) -> Result<Vec<Column
 
 fn column(column: &sqlx::postgres::PgColumn) -> Column {
     let kind = match column.type_info().name() {
-        "INT2" | "INT4" | "INT8" | "NUMERIC" | "FLOAT4" | "FLOAT8" => Type::Number,
-        "TEXT" | "VARCHAR" | "CHAR" | "NAME" => Type::Text,
-        "BOOL" => Type::Other("a boolean".to_owned()),
-        name => Type::Other(name.to_lowercase()),
+        "INT2" | "INT4" | "INT8" | "NUMERIC" | "FLOAT4" | "FLOAT8" => ColumnType::Number,
+        "TEXT" | "VARCHAR" | "CHAR" | "NAME" => ColumnType::Text,
+        "BOOL" => ColumnType::Other("a boolean".to_owned()),
+        name => ColumnType::Other(name.to_lowercase()),
     };
     Column { name: column.name().to_owned(), kind }
 }
 
-fn type_of(value: &Value) -> PgTypeInfo {
+fn type_of(value: &ParamValue) -> PgTypeInfo {
     match value {
-        Value::Integer(_) => <i64 as sqlx::Type<Postgres>>::type_info(),
-        Value::Fraction(_) => <f64 as sqlx::Type<Postgres>>::type_info(),
-        Value::Text(_) => <str as sqlx::Type<Postgres>>::type_info(),
+        ParamValue::Integer(_) => <i64 as sqlx::Type<Postgres>>::type_info(),
+        ParamValue::Fraction(_) => <f64 as sqlx::Type<Postgres>>::type_info(),
+        ParamValue::Text(_) => <str as sqlx::Type<Postgres>>::type_info(),
     }
 }
 
 pub async fn evaluate(
-    door: &Door,
+    connector: &PgConnector,
     goal: &Goal,
     now: Option<Millis>,
-    rows: Taker,
-    trace: &Trace,
-) -> Result<Evaluated, Problem> {
-    let mut session = idle::take(door, goal.timeout, trace).await?;
-    match stream(&mut session.connection, door.fleet, goal, now, rows).await {
+    rows: RowSink,
+    backend: &BackendHandle,
+) -> Result<EvaluationSummary, GoalError> {
+    let mut session = idle::take(connector, goal.timeout, backend).await?;
+    match stream(&mut session.connection, connector.is_fleet, goal, now, rows).await {
         Ok(evaluated) => {
-            // Where rows were left unread the server stops sending when the socket is gone.
-            if !evaluated.more {
-                idle::leave(door, session, trace).await;
+            // With unread rows, drop the connection so that the server stops sending.
+            if !evaluated.truncated {
+                idle::release(connector, session, backend).await;
             }
             Ok(evaluated)
         }
-        Err(failed) => Err(explained(session.connection, goal, &goal.query, failed, goal.timeout).await),
+        Err(failed) => Err(explain_error(session.connection, goal, &goal.query, failed, goal.timeout).await),
     }
 }
 
 async fn stream(
     connection: &mut PgConnection,
-    fleet: bool,
+    is_fleet: bool,
     goal: &Goal,
     now: Option<Millis>,
-    rows: Taker,
-) -> Result<Evaluated, Failed> {
+    rows: RowSink,
+) -> Result<EvaluationSummary, SessionError> {
     let now = match now {
         Some(now) => now,
-        None => clock(connection, fleet).await?,
+        None => clock(connection, is_fleet).await?,
     };
     let population = population(connection, goal, now).await?;
-    bound(connection, goal.timeout).await?;
-    steer(connection, goal).await?;
-    let values = bindings(goal, &goal.query, now, Some(&sample(goal)))?;
-    let shape = Shape::of(connection, &goal.query.text, &values).await;
-    let shape = shape.map_err(|error| Failed::Sql(error, Some(shape::HEAD.len())))?;
+    set_limits(connection, goal.timeout).await?;
+    tune_planner(connection, goal).await?;
+    let values = bindings(goal, &goal.query, now, Some(&dummy_subject(goal)))?;
+    let shape = RowLayout::of(connection, &goal.query.text, &values).await;
+    let shape = shape.map_err(|error| SessionError::Sql(error, Some(layout::DESCRIBE_PREFIX.len())))?;
     let (text, head) = shape.statement(&format!("goal.evaluate {}", goal.name), &goal.query.text);
-    let query = sqlx::query_with(run_time(text), arguments(&values)?).persistent(false);
-    let mut sending = Sending::new(goal, rows);
-    let mut more = false;
+    let query = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
+    let mut sending = RowBatcher::new(goal, rows);
+    let mut truncated = false;
     {
         let mut stream = query.fetch(connection);
-        let in_goal = |error| Failed::Sql(error, Some(head));
+        let in_goal = |error| SessionError::Sql(error, Some(head));
         while let Some(row) = stream.try_next().await.map_err(in_goal)? {
             if sending.is_full() {
-                more = true;
+                truncated = true;
                 break;
             }
-            let cells = shape.cells(&row).map_err(|why| in_row(goal, sending.rows + 1, &why))?;
+            let cells = shape.cells(&row).map_err(|reason| row_error(goal, sending.rows + 1, &reason))?;
             sending.row(cells).await?;
         }
     }
     sending.flush().await?;
-    Ok(Evaluated { now, rows: sending.rows, more, population })
+    Ok(EvaluationSummary { now, rows: sending.rows, truncated, population })
 }
 
-async fn clock(connection: &mut PgConnection, fleet: bool) -> Result<Millis, sqlx::Error> {
-    let text = if fleet {
+async fn clock(connection: &mut PgConnection, is_fleet: bool) -> Result<Millis, sqlx::Error> {
+    let text = if is_fleet {
         "/* goal.now */ SELECT now FROM clock"
     } else {
         "/* goal.now */ SELECT (extract(epoch FROM clock_timestamp()) * 1000)::bigint"
@@ -319,11 +323,11 @@ async fn clock(connection: &mut PgConnection, fleet: bool) -> Result<Millis, sql
     sqlx::query_scalar(text).persistent(false).fetch_one(connection).await
 }
 
-fn in_row(goal: &Goal, row: u64, why: &str) -> Problem {
-    Problem::text(goal.at(goal.query.file_offset(0), format!("row {row}: {why}")))
+fn row_error(goal: &Goal, row: u64, reason: &str) -> GoalError {
+    GoalError::definition(goal.format_error(goal.query.file_offset(0), format!("row {row}: {reason}")))
 }
 
-async fn population(connection: &mut PgConnection, goal: &Goal, now: Millis) -> Result<Option<i64>, Failed> {
+async fn population(connection: &mut PgConnection, goal: &Goal, now: Millis) -> Result<Option<i64>, SessionError> {
     match &goal.population {
         None => Ok(None),
         Some(Population::Counter(name)) => {
@@ -332,37 +336,37 @@ async fn population(connection: &mut PgConnection, goal: &Goal, now: Millis) -> 
             Ok(query.bind(*name).fetch_optional(connection).await?)
         }
         Some(Population::Query(query)) => {
-            let values = bindings(goal, query, now, Some(&sample(goal)))?;
-            let shape = Shape::of(connection, &query.text, &values).await?;
+            let values = bindings(goal, query, now, Some(&dummy_subject(goal)))?;
+            let shape = RowLayout::of(connection, &query.text, &values).await?;
             let (text, _) = shape.statement("goal.population", &query.text);
-            let asked = sqlx::query_with(run_time(text), arguments(&values)?).persistent(false);
-            let Some(row) = asked.fetch_optional(connection).await? else { return Ok(None) };
-            let cells = shape.cells(&row).map_err(|why| in_row(goal, 1, &why))?;
+            let statement = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
+            let Some(row) = statement.fetch_optional(connection).await? else { return Ok(None) };
+            let cells = shape.cells(&row).map_err(|reason| row_error(goal, 1, &reason))?;
             let number = cells.first().map(|(_, value)| value).filter(|value| !value.is_null());
-            Ok(number.map(|number| number.as_i64().ok_or_else(|| no_count(goal, query))).transpose()?)
+            Ok(number.map(|number| number.as_i64().ok_or_else(|| invalid_population(goal, query))).transpose()?)
         }
     }
 }
 
 pub async fn recheck(
-    door: &Door,
+    connector: &PgConnector,
     goal: &Goal,
     subject: &Subject,
     now: Option<Millis>,
     timeout: Millis,
-    trace: &Trace,
-) -> Result<bool, Problem> {
-    let mut connection = open(door, timeout, trace).await?;
+    backend: &BackendHandle,
+) -> Result<bool, GoalError> {
+    let mut connection = open(connector, timeout, backend).await?;
     let query = goal.recheck.as_ref().unwrap_or(&goal.query);
     let found = async {
         let now = match now {
             Some(now) => now,
-            None => clock(&mut connection, door.fleet).await?,
+            None => clock(&mut connection, connector.is_fleet).await?,
         };
-        let ((text, head), bound) = (recheck_text(goal, plain), recheck_values(goal, subject, now)?);
-        let asked = sqlx::query_with(run_time(text), arguments(&bound)?).persistent(false);
-        let row = asked.fetch_optional(&mut connection).await;
-        Ok::<_, Failed>(row.map_err(|error| Failed::Sql(error, Some(head)))?.is_some())
+        let ((text, head), values) = (recheck_text(goal, numbered_placeholder), recheck_values(goal, subject, now)?);
+        let statement = sqlx::query_with(dynamic_sql(text), arguments(&values)?).persistent(false);
+        let row = statement.fetch_optional(&mut connection).await;
+        Ok::<_, SessionError>(row.map_err(|error| SessionError::Sql(error, Some(head)))?.is_some())
     }
     .await;
     match found {
@@ -370,47 +374,47 @@ pub async fn recheck(
             close(connection).await;
             Ok(found)
         }
-        Err(failed) => Err(explained(connection, goal, query, failed, timeout).await),
+        Err(failed) => Err(explain_error(connection, goal, query, failed, timeout).await),
     }
 }
 
-fn arguments(values: &[Value]) -> Result<PgArguments, sqlx::Error> {
+fn arguments(values: &[ParamValue]) -> Result<PgArguments, sqlx::Error> {
     let mut arguments = PgArguments::default();
     values.iter().try_for_each(|value| add(&mut arguments, value))?;
     Ok(arguments)
 }
 
-fn add(arguments: &mut PgArguments, value: &Value) -> Result<(), sqlx::Error> {
+fn add(arguments: &mut PgArguments, value: &ParamValue) -> Result<(), sqlx::Error> {
     use sqlx::Arguments as _;
     match value {
-        Value::Integer(number) => arguments.add(*number),
-        Value::Fraction(number) => arguments.add(*number),
-        Value::Text(text) => arguments.add(text.as_str()),
+        ParamValue::Integer(number) => arguments.add(*number),
+        ParamValue::Fraction(number) => arguments.add(*number),
+        ParamValue::Text(text) => arguments.add(text.as_str()),
     }
     .map_err(sqlx::Error::Encode)
 }
 
-async fn explained(
+async fn explain_error(
     mut connection: PgConnection,
     goal: &Goal,
-    query: &Query,
-    failed: Failed,
+    query: &GoalQuery,
+    failed: SessionError,
     timeout: Millis,
-) -> Problem {
+) -> GoalError {
     let (error, head) = match failed {
-        Failed::Problem(problem) => return problem,
-        Failed::Sql(error, head) => (error, head),
+        SessionError::Problem(problem) => return problem,
+        SessionError::Sql(error, head) => (error, head),
     };
     let database = error.as_database_error().and_then(|error| error.try_downcast_ref::<PgDatabaseError>());
     let Some(database) = database else {
-        return Problem::away(format!("{}: {error}", goal.path.display()));
+        return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
     };
     let (message, code) = (database.message().to_owned(), database.code().to_owned());
     if code == CANCELLED {
-        return Problem::timeout(goal, timeout);
+        return GoalError::timeout(goal, timeout);
     }
-    if !TEXT_CLASSES.iter().any(|class| code.starts_with(class)) {
-        return Problem::away(format!("{}: {message} ({code})", goal.path.display()));
+    if !DEFINITION_ERROR_CLASSES.iter().any(|class| code.starts_with(class)) {
+        return GoalError::unavailable(format!("{}: {message} ({code})", goal.path.display()));
     }
     let offset = match (database.position(), head) {
         (Some(PgErrorPosition::Original(position)), Some(head)) => {
@@ -419,15 +423,16 @@ async fn explained(
         _ => None,
     };
     let hint = database.hint().map(str::to_owned);
-    let columns = if explain::is_about_a_name(&message) { known(&mut connection).await } else { Vec::new() };
+    let columns = if explain::is_about_a_name(&message) { known_columns(&mut connection).await } else { Vec::new() };
     close(connection).await;
     let names = Names { columns, functions: Vec::new() };
-    let said = Said { engine: Engine::Postgres, message, code, offset, hint };
-    explain::problem(goal, query, &said, &names)
+    let engine_error = Said { engine: SqlEngine::Postgres, message, code, offset, hint };
+    explain::problem(goal, query, &engine_error, &names)
 }
 
-/// The transaction is broken by the error: names are asked for outside of it.
-async fn known(connection: &mut PgConnection) -> Vec<Known> {
+/// Fetches column names for suggestions. The error aborted the transaction, so this rolls back
+/// first.
+async fn known_columns(connection: &mut PgConnection) -> Vec<Known> {
     if sqlx::query("/* goal.rollback */ ROLLBACK").execute(&mut *connection).await.is_err() {
         return Vec::new();
     }

@@ -1,12 +1,13 @@
-//! The rechecks of a worker: those of one goal that wait at the same moment are one question.
+//! Batches a worker's concurrent rechecks of the same goal into one query.
 //!
-//! To open a session costs many times what all else of an attempt does. Nobody waits for company, and nobody gets an
-//! answer that was begun before it asked. Where the common question fails or is slow, each asks alone: so one subject
-//! spoils nothing for others, and errors are those of [`Source::recheck`].
+//! Opening a session costs many times more than the rest of an attempt. A recheck never waits for a
+//! batch to fill, and never gets the result of a query that started before its request. If a batch
+//! fails or is slow, each subject is rechecked individually. One subject therefore cannot affect
+//! others, and errors are those of [`GoalEvaluator::recheck`].
 
-use super::postgres::Trace;
-use super::postgres::kept::{self, Kept};
-use super::{Place, Problem, Source, sqlite, within};
+use super::postgres::BackendHandle;
+use super::postgres::batch_recheck::{self, RecheckSession};
+use super::{GoalDatabase, GoalError, GoalEvaluator, sqlite, with_timeout};
 use crate::goal::Goal;
 use crate::model::Millis;
 use crate::model::finding::Subject;
@@ -16,125 +17,128 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::timeout;
 use tokio_util::task::TaskTracker;
 
-/// Subjects of one question.
-const MOST: usize = 256;
-/// Longest common question. Where indexes find the subjects it takes milliseconds.
-const TOGETHER: Millis = 1_000;
-/// After one that took longer, each asks alone for so long, and does not first wait for the next that would.
-const APART: Duration = Duration::from_secs(10);
-/// A goal that nobody asked for so long has no session.
-const IDLE: Duration = Duration::from_secs(2);
+/// Maximum number of subjects per batch.
+const MAX_BATCH: usize = 256;
+/// Timeout for a batch. With index lookups it takes milliseconds.
+const BATCH_TIMEOUT: Millis = 1_000;
+/// Time for which batching is disabled after a timeout, so that rechecks do not wait for another
+/// slow batch.
+const BATCH_COOLDOWN: Duration = Duration::from_secs(10);
+/// Idle time after which a goal's session is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// A subject, and who waits for the answer.
-type Question = (Subject, oneshot::Sender<bool>);
+/// A subject and the channel for its result.
+type RecheckRequest = (Subject, oneshot::Sender<bool>);
 
-/// Asks goals again, by one session for each version that is asked just now.
+/// Rechecks goals in batches, with one session per goal version in use.
 #[derive(Debug)]
-pub struct Rechecks {
-    source: Source,
-    lines: Mutex<Vec<Line>>,
-    /// One for each line; it ends with its line.
+pub struct RecheckBatcher {
+    source: GoalEvaluator,
+    queues: Mutex<Vec<RecheckQueue>>,
+    /// One task per queue, which ends when its queue closes.
     tasks: TaskTracker,
 }
 
-/// Where questions to one version of a goal wait.
+/// The queue of rechecks for one version of a goal.
 #[derive(Debug)]
-struct Line {
+struct RecheckQueue {
     goal: Arc<Goal>,
-    questions: mpsc::Sender<Question>,
+    requests: mpsc::Sender<RecheckRequest>,
 }
 
-impl Rechecks {
-    /// Nothing is opened yet.
+impl RecheckBatcher {
+    /// Creates a batcher without opening any session.
     #[must_use]
-    pub fn new(source: Source) -> Self {
-        Self { source, lines: Mutex::default(), tasks: TaskTracker::new() }
+    pub fn new(source: GoalEvaluator) -> Self {
+        Self { source, queues: Mutex::default(), tasks: TaskTracker::new() }
     }
 
-    /// Whether the goal returns this subject now.
+    /// Returns whether the goal currently reports the subject.
     ///
     /// # Errors
-    /// When it could not be asked.
-    pub async fn holds(&self, goal: &Arc<Goal>, subject: &Subject) -> Result<bool, Problem> {
-        match self.together(goal, subject).await {
-            Some(holds) => Ok(holds),
+    /// Fails if the query fails.
+    pub async fn is_violated(&self, goal: &Arc<Goal>, subject: &Subject) -> Result<bool, GoalError> {
+        match self.recheck_batched(goal, subject).await {
+            Some(is_violated) => Ok(is_violated),
             None => self.source.recheck(goal, subject).await,
         }
     }
 
-    /// The answer of a common question; none: there is none. No session is kept on a database that is somebody else's.
-    pub(crate) async fn together(&self, goal: &Arc<Goal>, subject: &Subject) -> Option<bool> {
-        if !goal.asks_fleet() || goal.is_by_name() {
+    /// Rechecks a subject as part of a batch. Returns `None` if the batch failed or the goal uses
+    /// an external database, on which no session is kept open.
+    pub(crate) async fn recheck_batched(&self, goal: &Arc<Goal>, subject: &Subject) -> Option<bool> {
+        if !goal.uses_fleet_database() || goal.is_by_name() {
             return None;
         }
-        let (tell, told) = oneshot::channel();
-        self.line(goal).send((subject.clone(), tell)).await.ok()?;
-        told.await.ok()
+        let (sender, receiver) = oneshot::channel();
+        self.queue(goal).send((subject.clone(), sender)).await.ok()?;
+        receiver.await.ok()
     }
 
-    fn line(&self, goal: &Arc<Goal>) -> mpsc::Sender<Question> {
-        let mut lines = self.lines.lock().unwrap_or_else(PoisonError::into_inner);
-        lines.retain(|line| !line.questions.is_closed());
-        if let Some(line) = lines.iter().find(|line| Arc::ptr_eq(&line.goal, goal) || line.goal == *goal) {
-            return line.questions.clone();
+    fn queue(&self, goal: &Arc<Goal>) -> mpsc::Sender<RecheckRequest> {
+        let mut queues = self.queues.lock().unwrap_or_else(PoisonError::into_inner);
+        queues.retain(|queue| !queue.requests.is_closed());
+        if let Some(queue) = queues.iter().find(|queue| Arc::ptr_eq(&queue.goal, goal) || queue.goal == *goal) {
+            return queue.requests.clone();
         }
-        let (questions, waiting) = mpsc::channel(MOST);
-        self.tasks.spawn(answer(self.source.clone(), Arc::clone(goal), waiting));
-        lines.push(Line { goal: Arc::clone(goal), questions: questions.clone() });
-        questions
+        let (requests, pending) = mpsc::channel(MAX_BATCH);
+        self.tasks.spawn(serve_batches(self.source.clone(), Arc::clone(goal), pending));
+        queues.push(RecheckQueue { goal: Arc::clone(goal), requests: requests.clone() });
+        requests
     }
 }
 
-/// Answers until nobody asks, or a question fails: who waits then is not answered, and asks alone.
-async fn answer(source: Source, goal: Arc<Goal>, mut waiting: mpsc::Receiver<Question>) {
-    let (mut kept, trace) = (None, Trace::default());
-    while let Ok(Some(first)) = timeout(IDLE, waiting.recv()).await {
-        // Attempts of one claim begin together, and the first of them woke this before the others had their turn.
+/// Serves batches until the queue is idle or a batch fails. Pending callers then fall back to
+/// individual rechecks.
+async fn serve_batches(source: GoalEvaluator, goal: Arc<Goal>, mut pending: mpsc::Receiver<RecheckRequest>) {
+    let (mut session, backend) = (None, BackendHandle::default());
+    while let Ok(Some(first)) = timeout(IDLE_TIMEOUT, pending.recv()).await {
+        // Attempts from one claim start together. Let the others enqueue before the batch is built.
         tokio::task::yield_now().await;
-        let others = std::iter::from_fn(|| waiting.try_recv().ok());
-        let (subjects, callers): (Vec<_>, Vec<_>) = std::iter::once(first).chain(others).take(MOST).unzip();
-        let found = match ask(&source, &goal, &subjects, &mut kept, &trace).await {
+        let others = std::iter::from_fn(|| pending.try_recv().ok());
+        let (subjects, callers): (Vec<_>, Vec<_>) = std::iter::once(first).chain(others).take(MAX_BATCH).unzip();
+        let found = match run_batch(&source, &goal, &subjects, &mut session, &backend).await {
             Ok(found) => found,
-            Err(problem) => {
-                tracing::debug!(goal.name, %problem, "subjects are rechecked one by one");
+            Err(error) => {
+                tracing::debug!(goal.name, %error, "batch recheck failed; rechecking subjects individually");
                 drop(callers);
-                if problem.late {
-                    let _ = timeout(APART, turn_away(&mut waiting)).await;
+                if error.timed_out {
+                    let _ = timeout(BATCH_COOLDOWN, drop_requests(&mut pending)).await;
                 }
                 break;
             }
         };
-        for (caller, holds) in callers.into_iter().zip(found) {
-            // An attempt that was given up meanwhile does not listen.
-            let _ = caller.send(holds);
+        for (caller, is_violated) in callers.into_iter().zip(found) {
+            // The attempt may have been cancelled meanwhile.
+            let _ = caller.send(is_violated);
         }
     }
-    // To its end: a question that is put in at this very moment would otherwise lie there, and be waited for.
-    waiting.close();
-    turn_away(&mut waiting).await;
-    if let Some(kept) = kept {
-        let _ = timeout(IDLE, kept.close()).await;
+    // Drain the queue after closing it, or a request sent just now would wait forever.
+    pending.close();
+    drop_requests(&mut pending).await;
+    if let Some(session) = session {
+        let _ = timeout(IDLE_TIMEOUT, session.close()).await;
     }
 }
 
-/// Answers nobody, at once.
-async fn turn_away(waiting: &mut mpsc::Receiver<Question>) {
-    while waiting.recv().await.is_some() {}
+/// Drops every request immediately, until the queue closes.
+async fn drop_requests(pending: &mut mpsc::Receiver<RecheckRequest>) {
+    while pending.recv().await.is_some() {}
 }
 
-async fn ask(
-    source: &Source,
+async fn run_batch(
+    source: &GoalEvaluator,
     goal: &Goal,
     subjects: &[Subject],
-    kept: &mut Option<Kept>,
-    trace: &Trace,
-) -> Result<Vec<bool>, Problem> {
-    let (place, limit) = (source.place(goal)?, goal.timeout.min(TOGETHER));
-    let asking = async {
-        match place {
-            Place::Sqlite(door) => sqlite::recheck(door, goal, subjects, None, limit).await,
-            Place::Postgres(door) => kept::recheck(door, goal, subjects, kept, limit, trace).await,
+    session: &mut Option<RecheckSession>,
+    backend: &BackendHandle,
+) -> Result<Vec<bool>, GoalError> {
+    let (database, limit) = (source.database(goal)?, goal.timeout.min(BATCH_TIMEOUT));
+    let query = async {
+        match database {
+            GoalDatabase::Sqlite(connector) => sqlite::recheck(connector, goal, subjects, None, limit).await,
+            GoalDatabase::Postgres(connector) => batch_recheck::recheck(connector, goal, subjects, session, limit, backend).await,
         }
     };
-    within(goal, place, limit, trace, Box::pin(asking)).await
+    with_timeout(goal, database, limit, backend, Box::pin(query)).await
 }

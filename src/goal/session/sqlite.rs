@@ -1,20 +1,21 @@
-//! A session on SQLite: a read-only connection of its own, and a progress handler that ends it at its deadline.
+//! Goal sessions on SQLite: a dedicated read-only connection, with a progress handler that enforces
+//! the deadline.
 //!
-//! Read-only alone does not refuse ATTACH, and SQLite would run a second statement: that
-//! the text is one SELECT was seen by [`crate::goal::sql`] before it comes here.
+//! Read-only mode does not block `ATTACH`, and SQLite would run a second statement.
+//! [`crate::goal::sql`] has therefore already checked that the text is a single `SELECT`.
 
 use super::explain::{self, Known, Names, Said, words_at};
 use super::{
-    Evaluated, OPENING, Problem, Sending, Taker, bindings, duration, no_count, plain, queries, recheck_text,
-    recheck_values, run_time, sample,
+    EvaluationSummary, CONNECT_TIMEOUT, GoalError, RowBatcher, RowSink, bindings, duration, invalid_population, numbered_placeholder, queries, recheck_text,
+    recheck_values, dynamic_sql, dummy_subject,
 };
-use crate::goal::contract::{Cells, Column, Type};
+use crate::goal::contract::{Cells, Column, ColumnType};
 use crate::goal::file::Population;
 use crate::goal::functions;
-use crate::goal::sql::Query;
+use crate::goal::sql::GoalQuery;
 use crate::goal::sqlstate;
-use crate::goal::value::Value;
-use crate::goal::{Engine, Goal};
+use crate::goal::value::ParamValue;
+use crate::goal::{SqlEngine, Goal};
 use crate::model::Millis;
 use crate::model::finding::Subject;
 use crate::model::published::PUBLISHED;
@@ -29,28 +30,28 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-mod seal;
+mod sandbox;
 
 pub mod plan;
 
-/// Steps of SQLite's machine between two looks at the deadline: well below a millisecond.
-const STEPS: i32 = 2_000;
-/// Occurrences of a word that are tried to find a syntax error's place.
-const MAX_TRIES: usize = 200;
-const INTERRUPT: i32 = 9;
-const TEXT_CODES: [i32; 6] = [1, 18, 20, 21, 23, 25];
+/// Virtual machine steps between deadline checks. They take well under a millisecond.
+const PROGRESS_STEPS: i32 = 2_000;
+/// Maximum number of occurrences of a word to try when locating a syntax error.
+const MAX_OCCURRENCES: usize = 200;
+const SQLITE_INTERRUPT: i32 = 9;
+const DEFINITION_ERROR_CODES: [i32; 6] = [1, 18, 20, 21, 23, 25];
 
-/// A database in a file.
+/// Opens goal sessions on a SQLite file.
 #[derive(Clone)]
-pub struct Door {
+pub struct SqliteConnector {
     options: SqliteConnectOptions,
-    /// Whether it is the fleet's: then only published tables are read.
-    fleet: bool,
+    /// Whether this is the fleet's database, on which only published tables may be read.
+    is_fleet: bool,
 }
 
-impl Door {
-    pub fn new(options: SqliteConnectOptions, fleet: bool) -> Self {
-        Self { options: self::options(options), fleet }
+impl SqliteConnector {
+    pub fn new(options: SqliteConnectOptions, is_fleet: bool) -> Self {
+        Self { options: self::options(options), is_fleet }
     }
 }
 
@@ -64,10 +65,10 @@ fn options(options: SqliteConnectOptions) -> SqliteConnectOptions {
         .disable_statement_logging()
 }
 
-/// A connection whose work ends at a deadline, or as soon as nobody waits for it.
+/// A connection whose query is interrupted at a deadline or when the session is dropped.
 struct Session {
     connection: SqliteConnection,
-    fleet: bool,
+    is_fleet: bool,
     abandoned: Arc<AtomicBool>,
 }
 
@@ -78,20 +79,20 @@ impl Drop for Session {
 }
 
 impl Session {
-    async fn open(door: &Door, timeout: Millis) -> Result<Self, Problem> {
+    async fn open(connector: &SqliteConnector, timeout: Millis) -> Result<Self, GoalError> {
         let deadline = Instant::now() + duration(timeout);
-        let away = |error: sqlx::Error| Problem::away(format!("goals cannot be asked: {error}"));
-        let opening = tokio::time::timeout(OPENING, door.options.connect()).await;
-        let mut connection = opening.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(away)?;
+        let unavailable = |error: sqlx::Error| GoalError::unavailable(format!("cannot run goal queries: {error}"));
+        let opening = tokio::time::timeout(CONNECT_TIMEOUT, connector.options.connect()).await;
+        let mut connection = opening.unwrap_or(Err(sqlx::Error::PoolTimedOut)).map_err(unavailable)?;
         let abandoned = Arc::new(AtomicBool::new(false));
         let flag = Arc::clone(&abandoned);
-        let goes_on = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
-        connection.lock_handle().await.map_err(away)?.set_progress_handler(STEPS, goes_on);
-        Ok(Self { connection, fleet: door.fleet, abandoned })
+        let should_continue = move || !flag.load(Ordering::Relaxed) && Instant::now() < deadline;
+        connection.lock_handle().await.map_err(unavailable)?.set_progress_handler(PROGRESS_STEPS, should_continue);
+        Ok(Self { connection, is_fleet: connector.is_fleet, abandoned })
     }
 
     async fn now(&mut self) -> Result<Millis, sqlx::Error> {
-        let text = if self.fleet {
+        let text = if self.is_fleet {
             "/* goal.now */ SELECT now FROM clock"
         } else {
             "/* goal.now */ SELECT CAST((julianday('now') - 2440587.5) * 86400000 AS INTEGER)"
@@ -100,115 +101,115 @@ impl Session {
     }
 }
 
-pub async fn check(door: &Door, goal: &Goal) -> Result<Vec<Column>, Problem> {
-    let mut session = Session::open(door, super::CHECK_TIMEOUT).await?;
+pub async fn check(connector: &SqliteConnector, goal: &Goal) -> Result<Vec<Column>, GoalError> {
+    let mut session = Session::open(connector, super::CHECK_TIMEOUT).await?;
     let mut columns = None;
     for query in queries(goal) {
-        bindings(goal, query, 0, Some(&sample(goal)))?;
-        match (&mut session.connection).prepare(run_time(query.text.clone())).await {
+        bindings(goal, query, 0, Some(&dummy_subject(goal)))?;
+        match (&mut session.connection).prepare(dynamic_sql(query.text.clone())).await {
             Ok(prepared) => {
                 let found: Vec<_> = prepared.columns().iter().map(column).collect();
                 columns.get_or_insert(found);
-                sealed(&mut session, goal, query, &query.text).await.map_err(told)?;
+                check_sandbox(&mut session, goal, query, &query.text).await.map_err(into_goal_error)?;
             }
-            Err(error) => return Err(explained(&mut session, goal, query, error, super::CHECK_TIMEOUT).await),
+            Err(error) => return Err(explain_error(&mut session, goal, query, error, super::CHECK_TIMEOUT).await),
         }
     }
     Ok(columns.unwrap_or_default())
 }
 
-/// Of a text that was prepared, only what is refused is of interest.
-fn told(failed: Failed) -> Problem {
+/// Converts a sandbox error for a query that has already been prepared successfully.
+fn into_goal_error(failed: SessionError) -> GoalError {
     match failed {
-        Failed::Problem(problem) => problem,
-        Failed::Sql(error) => Problem::away(format!("goals cannot be asked: {error}")),
+        SessionError::Problem(problem) => problem,
+        SessionError::Sql(error) => GoalError::unavailable(format!("cannot run goal queries: {error}")),
     }
 }
 
-/// What SQLite would do for a text, as it says itself, is reading, and reading published tables alone.
-async fn sealed(session: &mut Session, goal: &Goal, query: &Query, text: &str) -> Result<(), Failed> {
-    let published = session.fleet.then_some(PUBLISHED.as_slice());
-    let Some(refused) = seal::refusal(&mut session.connection, text, published).await? else { return Ok(()) };
-    let place = refused.table.as_ref().and_then(|table| explain::find_word(&query.text, table)).unwrap_or(0);
-    Err(Problem::text(goal.at(query.file_offset(place), refused.why)).into())
+/// Checks from SQLite's bytecode that a query only reads, and only from published tables.
+async fn check_sandbox(session: &mut Session, goal: &Goal, query: &GoalQuery, text: &str) -> Result<(), SessionError> {
+    let published = session.is_fleet.then_some(PUBLISHED.as_slice());
+    let Some(violation) = sandbox::find_violation(&mut session.connection, text, published).await? else { return Ok(()) };
+    let offset = violation.table.as_ref().and_then(|table| explain::find_word(&query.text, table)).unwrap_or(0);
+    Err(GoalError::definition(goal.format_error(query.file_offset(offset), violation.message)).into())
 }
 
-/// Declared types say something for plain columns only.
+/// Converts a column description. Declared types are available only for plain table columns.
 fn column(column: &sqlx::sqlite::SqliteColumn) -> Column {
     let kind = match column.type_info().name() {
-        "INTEGER" | "REAL" => Type::Number,
-        "TEXT" => Type::Text,
-        "BLOB" => Type::Other("bytes".to_owned()),
-        "BOOLEAN" => Type::Other("a boolean".to_owned()),
-        _ => Type::Unknown,
+        "INTEGER" | "REAL" => ColumnType::Number,
+        "TEXT" => ColumnType::Text,
+        "BLOB" => ColumnType::Other("bytes".to_owned()),
+        "BOOLEAN" => ColumnType::Other("a boolean".to_owned()),
+        _ => ColumnType::Unknown,
     };
     Column { name: column.name().to_owned(), kind }
 }
 
 pub async fn evaluate(
-    door: &Door,
+    connector: &SqliteConnector,
     goal: &Goal,
     now: Option<Millis>,
-    rows: Taker,
-) -> Result<Evaluated, Problem> {
-    let mut session = Session::open(door, goal.timeout).await?;
+    rows: RowSink,
+) -> Result<EvaluationSummary, GoalError> {
+    let mut session = Session::open(connector, goal.timeout).await?;
     match stream(&mut session, goal, now, rows).await {
         Ok(evaluated) => Ok(evaluated),
-        Err(Failed::Problem(problem)) => Err(problem),
-        Err(Failed::Sql(error)) => Err(explained(&mut session, goal, &goal.query, error, goal.timeout).await),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => Err(explain_error(&mut session, goal, &goal.query, error, goal.timeout).await),
     }
 }
 
-enum Failed {
-    Problem(Problem),
+enum SessionError {
+    Problem(GoalError),
     Sql(sqlx::Error),
 }
 
-impl From<sqlx::Error> for Failed {
+impl From<sqlx::Error> for SessionError {
     fn from(error: sqlx::Error) -> Self {
         Self::Sql(error)
     }
 }
 
-impl From<Problem> for Failed {
-    fn from(problem: Problem) -> Self {
+impl From<GoalError> for SessionError {
+    fn from(problem: GoalError) -> Self {
         Self::Problem(problem)
     }
 }
 
-/// Everything in one read transaction, so that the population and the rows are of one moment.
+/// Runs in one read transaction, so that the population and the rows come from the same snapshot.
 async fn stream(
     session: &mut Session,
     goal: &Goal,
     now: Option<Millis>,
-    rows: Taker,
-) -> Result<Evaluated, Failed> {
+    rows: RowSink,
+) -> Result<EvaluationSummary, SessionError> {
     sqlx::query("/* goal.begin */ BEGIN").execute(&mut session.connection).await?;
     let now = match now {
         Some(now) => now,
         None => session.now().await?,
     };
     let population = population(session, goal, now).await?;
-    sealed(session, goal, &goal.query, &goal.query.text).await?;
-    let arguments = arguments(&bindings(goal, &goal.query, now, Some(&sample(goal)))?)?;
-    let mut sending = Sending::new(goal, rows);
-    let mut more = false;
+    check_sandbox(session, goal, &goal.query, &goal.query.text).await?;
+    let arguments = arguments(&bindings(goal, &goal.query, now, Some(&dummy_subject(goal)))?)?;
+    let mut sending = RowBatcher::new(goal, rows);
+    let mut truncated = false;
     {
-        let query = sqlx::query_with(run_time(goal.query.text.clone()), arguments).persistent(false);
+        let query = sqlx::query_with(dynamic_sql(goal.query.text.clone()), arguments).persistent(false);
         let mut stream = query.fetch(&mut session.connection);
         while let Some(row) = stream.try_next().await? {
             if sending.is_full() {
-                more = true;
+                truncated = true;
                 break;
             }
             sending.row(cells(&row)?).await?;
         }
     }
     sending.flush().await?;
-    Ok(Evaluated { now, rows: sending.rows, more, population })
+    Ok(EvaluationSummary { now, rows: sending.rows, truncated, population })
 }
 
-async fn population(session: &mut Session, goal: &Goal, now: Millis) -> Result<Option<i64>, Failed> {
+async fn population(session: &mut Session, goal: &Goal, now: Millis) -> Result<Option<i64>, SessionError> {
     match &goal.population {
         None => Ok(None),
         Some(Population::Counter(name)) => {
@@ -217,59 +218,59 @@ async fn population(session: &mut Session, goal: &Goal, now: Millis) -> Result<O
             Ok(query.bind(*name).fetch_optional(&mut session.connection).await?)
         }
         Some(Population::Query(query)) => {
-            sealed(session, goal, query, &query.text).await?;
-            let arguments = arguments(&bindings(goal, query, now, Some(&sample(goal)))?)?;
-            let scalar = sqlx::query_scalar_with(run_time(query.text.clone()), arguments).persistent(false);
+            check_sandbox(session, goal, query, &query.text).await?;
+            let arguments = arguments(&bindings(goal, query, now, Some(&dummy_subject(goal)))?)?;
+            let scalar = sqlx::query_scalar_with(dynamic_sql(query.text.clone()), arguments).persistent(false);
             match scalar.fetch_optional(&mut session.connection).await {
                 Ok(number) => Ok(number.flatten()),
-                Err(sqlx::Error::ColumnDecode { .. }) => Err(no_count(goal, query).into()),
-                Err(error) => Err(explained(session, goal, query, error, goal.timeout).await.into()),
+                Err(sqlx::Error::ColumnDecode { .. }) => Err(invalid_population(goal, query).into()),
+                Err(error) => Err(explain_error(session, goal, query, error, goal.timeout).await.into()),
             }
         }
     }
 }
 
-/// Whether the goal returns each of these, in their order.
+/// Returns whether the goal reports each subject, in order.
 pub async fn recheck(
-    door: &Door,
+    connector: &SqliteConnector,
     goal: &Goal,
     subjects: &[Subject],
     now: Option<Millis>,
     timeout: Millis,
-) -> Result<Vec<bool>, Problem> {
-    let mut session = Session::open(door, timeout).await?;
+) -> Result<Vec<bool>, GoalError> {
+    let mut session = Session::open(connector, timeout).await?;
     let query = goal.recheck.as_ref().unwrap_or(&goal.query);
     let found = async {
         let now = match now {
             Some(now) => now,
             None => session.now().await?,
         };
-        let (text, _) = recheck_text(goal, plain);
-        sealed(&mut session, goal, query, &text).await?;
+        let (text, _) = recheck_text(goal, numbered_placeholder);
+        check_sandbox(&mut session, goal, query, &text).await?;
         let mut found = Vec::with_capacity(subjects.len());
         for subject in subjects {
-            let bound = arguments(&recheck_values(goal, subject, now)?)?;
-            let query = sqlx::query_with(run_time(text.clone()), bound).persistent(false);
+            let values = arguments(&recheck_values(goal, subject, now)?)?;
+            let query = sqlx::query_with(dynamic_sql(text.clone()), values).persistent(false);
             found.push(query.fetch_optional(&mut session.connection).await?.is_some());
         }
-        Ok::<_, Failed>(found)
+        Ok::<_, SessionError>(found)
     }
     .await;
     match found {
         Ok(found) => Ok(found),
-        Err(Failed::Problem(problem)) => Err(problem),
-        Err(Failed::Sql(error)) => Err(explained(&mut session, goal, query, error, timeout).await),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => Err(explain_error(&mut session, goal, query, error, timeout).await),
     }
 }
 
-fn arguments(values: &[Value]) -> Result<SqliteArguments, sqlx::Error> {
+fn arguments(values: &[ParamValue]) -> Result<SqliteArguments, sqlx::Error> {
     use sqlx::Arguments as _;
     let mut arguments = SqliteArguments::default();
     for value in values {
         match value {
-            Value::Integer(number) => arguments.add(*number),
-            Value::Fraction(number) => arguments.add(*number),
-            Value::Text(text) => arguments.add(text.as_str()),
+            ParamValue::Integer(number) => arguments.add(*number),
+            ParamValue::Fraction(number) => arguments.add(*number),
+            ParamValue::Text(text) => arguments.add(text.as_str()),
         }
         .map_err(sqlx::Error::Encode)?;
     }
@@ -284,7 +285,7 @@ fn cells(row: &SqliteRow) -> Result<Cells<'_>, sqlx::Error> {
         .collect()
 }
 
-/// A value has a type of its own, whatever its column says; 0 and 1 of a boolean column are shown as such.
+/// Converts a value by its dynamic type. 0 and 1 in a boolean column become booleans.
 fn value(row: &SqliteRow, index: usize, column: &sqlx::sqlite::SqliteColumn) -> Result<Json, sqlx::Error> {
     let raw = row.try_get_raw(index)?;
     if raw.is_null() {
@@ -303,48 +304,49 @@ fn value(row: &SqliteRow, index: usize, column: &sqlx::sqlite::SqliteColumn) -> 
     })
 }
 
-/// As PostgreSQL shows bytes.
+/// Formats bytes in PostgreSQL's hex format.
 fn hex(bytes: &[u8]) -> String {
     let digits = bytes.iter().take(1_000).flat_map(|byte| [byte >> 4, byte & 15]);
     let digits = digits.filter_map(|digit| char::from_digit(digit.into(), 16));
     std::iter::once('\\').chain(std::iter::once('x')).chain(digits).collect()
 }
 
-async fn explained(
+async fn explain_error(
     session: &mut Session,
     goal: &Goal,
-    query: &Query,
+    query: &GoalQuery,
     error: sqlx::Error,
     timeout: Millis,
-) -> Problem {
+) -> GoalError {
     let Some(database) = error.as_database_error() else {
-        return Problem::away(format!("{}: {error}", goal.path.display()));
+        return GoalError::unavailable(format!("{}: {error}", goal.path.display()));
     };
     let message = database.message().to_owned();
     let number: i32 = database.code().and_then(|code| code.parse().ok()).unwrap_or(1) & 0xff;
-    if number == INTERRUPT {
-        return Problem::timeout(goal, timeout);
+    if number == SQLITE_INTERRUPT {
+        return GoalError::timeout(goal, timeout);
     }
     let code = sqlstate::of_sqlite(&message, number).to_owned();
-    if !TEXT_CODES.contains(&number) {
-        return Problem::away(format!("{}: {message} ({code})", goal.path.display()));
+    if !DEFINITION_ERROR_CODES.contains(&number) {
+        return GoalError::unavailable(format!("{}: {message} ({code})", goal.path.display()));
     }
     let offset = syntax_error(session, query, &message).await;
     let names = if explain::is_about_a_name(&message) { names(session).await } else { Names::default() };
-    let said = Said { engine: Engine::Sqlite, message, code, offset, hint: None };
-    explain::problem(goal, query, &said, &names)
+    let engine_error = Said { engine: SqlEngine::Sqlite, message, code, offset, hint: None };
+    explain::problem(goal, query, &engine_error, &names)
 }
 
-/// SQLite says `near "x"`, which may stand in many places. Its parser reads from left to right and stops at
-/// the wrong word, so the first place up to which the text alone gives the same error is the one.
-async fn syntax_error(session: &mut Session, query: &Query, message: &str) -> Option<usize> {
+/// Locates a syntax error. SQLite only reports `near "x"`, which may occur many times. Its parser
+/// stops at the first bad word, so the shortest prefix that gives the same error identifies the
+/// position.
+async fn syntax_error(session: &mut Session, query: &GoalQuery, message: &str) -> Option<usize> {
     if message == "incomplete input" {
         return Some(query.file_offset(query.text.len()));
     }
     let word = message.strip_prefix("near \"")?.strip_suffix("\": syntax error")?;
-    for at in words_at(&query.text, word).take(MAX_TRIES) {
+    for at in words_at(&query.text, word).take(MAX_OCCURRENCES) {
         let until = query.text.get(..at + word.len())?.to_owned();
-        let prepared = (&mut session.connection).prepare(run_time(until)).await;
+        let prepared = (&mut session.connection).prepare(dynamic_sql(until)).await;
         if prepared
             .is_err_and(|error| error.as_database_error().is_some_and(|error| error.message() == message))
         {
@@ -354,7 +356,7 @@ async fn syntax_error(session: &mut Session, query: &Query, message: &str) -> Op
     None
 }
 
-/// `table_xinfo`, and not `table_info`, which leaves out columns that the database keeps itself.
+/// Fetches names for suggestions. Uses `table_xinfo`, because `table_info` omits generated columns.
 async fn names(session: &mut Session) -> Names {
     let text = "/* goal.known */ SELECT lower(t.name), lower(c.name) FROM sqlite_schema t, pragma_table_xinfo(t.name) c
                  WHERE t.type IN ('table', 'view') AND c.hidden <> 1 ORDER BY t.name, c.cid LIMIT 5000";
@@ -363,10 +365,10 @@ async fn names(session: &mut Session) -> Names {
     let text = "/* goal.functions */ SELECT DISTINCT name FROM pragma_function_list ORDER BY name";
     let functions: Vec<String> =
         sqlx::query_scalar(text).fetch_all(&mut session.connection).await.unwrap_or_default();
-    let functions = functions.into_iter().filter(|name| is_admitted(name)).collect();
+    let functions = functions.into_iter().filter(|name| is_allowed(name)).collect();
     Names { columns, functions }
 }
 
-fn is_admitted(function: &str) -> bool {
-    functions::refusal(function).is_none() && !functions::is_inner(function)
+fn is_allowed(function: &str) -> bool {
+    functions::deny_reason(function).is_none() && !functions::is_engine_internal(function)
 }

@@ -1,21 +1,21 @@
-//! The document against the routes, and against itself.
+//! Checks that the OpenAPI document matches the routes and is self-consistent.
 
 use super::*;
 use std::collections::{BTreeMap, BTreeSet};
 
-fn references(value: &Value, found: &mut BTreeSet<String>) {
+fn collect_refs(value: &Value, found: &mut BTreeSet<String>) {
     match value {
         Value::Object(all) => {
             found.extend(all.get("$ref").and_then(Value::as_str).map(ToOwned::to_owned));
-            all.values().for_each(|one| references(one, found));
+            all.values().for_each(|item| collect_refs(item, found));
         }
-        Value::Array(all) => all.iter().for_each(|one| references(one, found)),
+        Value::Array(all) => all.iter().for_each(|item| collect_refs(item, found)),
         _ => {}
     }
 }
 
 #[test]
-fn every_route_is_in_the_document_under_a_name_of_its_own() {
+fn every_route_has_unique_operation_id() {
     let (routes, document) = (v1::routes(), document(&v1::routes()));
     let mut ids = BTreeSet::new();
     for route in routes.all() {
@@ -24,35 +24,35 @@ fn every_route_is_in_the_document_under_a_name_of_its_own() {
         assert!(!name.is_empty() && ids.insert(name.clone()), "{} {}: {name:?}", route.method, route.path);
         let named = route.path.matches('{').count();
         let parameters = operation["parameters"].as_array().unwrap();
-        let in_path = parameters.iter().filter(|one| one["in"] == "path");
-        let known = in_path.filter(|one| one["schema"]["type"].is_string()).count();
-        assert_eq!(known, named, "{name}: what its path holds is not said");
+        let in_path = parameters.iter().filter(|item| item["in"] == "path");
+        let known = in_path.filter(|item| item["schema"]["type"].is_string()).count();
+        assert_eq!(known, named, "{name}: a path parameter has no schema");
     }
     let paths = document["paths"].as_object().unwrap().values();
     let operations: usize = paths.map(|path| path.as_object().unwrap().len()).sum();
-    assert_eq!(operations, routes.all().len() + PLAIN.len());
+    assert_eq!(operations, routes.all().len() + PROBE_ROUTES.len());
 }
 
 #[test]
-fn a_schema_means_one_thing_and_is_there() {
+fn schemas_are_unique_and_refs_resolve() {
     let mut known: BTreeMap<String, Value> = BTreeMap::new();
     for route in v1::routes().all() {
         for (name, schema) in (route.describe)().schemas {
             let same = known.entry(name.clone()).or_insert_with(|| schema.clone());
-            assert_eq!(*same, schema, "two types are called {name}");
+            assert_eq!(*same, schema, "two types are named {name}");
         }
     }
     let document = document(&v1::routes());
     let mut named = BTreeSet::new();
-    references(&document, &mut named);
+    collect_refs(&document, &mut named);
     for path in &named {
-        assert!(document.pointer(path.trim_start_matches('#')).is_some(), "{path} is not there");
+        assert!(document.pointer(path.trim_start_matches('#')).is_some(), "{path} does not resolve");
     }
-    assert!(named.len() > 50, "only {} schemas are named", named.len());
+    assert!(named.len() > 50, "only {} schemas are referenced", named.len());
 }
 
 #[test]
-fn what_a_handler_takes_is_told_with_its_bounds() {
+fn documents_parameters_body_and_role() {
     let document = document(&v1::routes());
     let run = &document["paths"]["/api/v1/goals/{name}/run"]["get"];
     assert_eq!((&run["operationId"], &run["parameters"][0]["name"]), (&json!("goals_run"), &json!("name")));
@@ -62,5 +62,5 @@ fn what_a_handler_takes_is_told_with_its_bounds() {
         sets["requestBody"]["content"]["application/json"]["schema"]["$ref"],
         "#/components/schemas/SetLimit"
     );
-    assert_eq!(sets["description"], "Needs the role operator.");
+    assert_eq!(sets["description"], "Requires the operator role.");
 }

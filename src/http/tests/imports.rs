@@ -1,82 +1,82 @@
-//! Imports that are planned, planned anew, given up, and finished after a drain.
+//! Tests planning, replanning and abandoning imports, and finishing them after a drain.
 
-use super::{Fixture, fixture};
-use crate::http::shapes::ImportPlan;
+use super::{ApiFixture, fixture};
+use crate::http::types::ImportPlan;
 use axum::http::StatusCode;
 use serde_json::json;
 
 fn names(plan: &ImportPlan) -> Vec<&str> {
-    plan.copies.iter().map(|copy| copy.to.name.as_str()).collect()
+    plan.replicas.iter().map(|replica| replica.to.name.as_str()).collect()
 }
 
 #[tokio::test]
-async fn others_take_the_places_of_fileservers_that_were_full_and_an_import_stays_there() {
+async fn replaces_full_fileservers_and_keeps_new_plan() {
     let fixture = fixture().await;
-    fixture.fleet(5).await;
+    fixture.add_fileservers(5).await;
     let first = fixture.plan("a").await;
-    let again = async |full: &[&str]| {
-        let ask = json!({ "name": "a", "object_format": "sha1", "wanted": 3, "bytes": 10, "full": full });
-        fixture.ask("POST", "/api/v1/imports", Some(ask)).await
+    let replan = async |full: &[&str]| {
+        let payload = json!({ "name": "a", "object_format": "sha1", "wanted": 3, "bytes": 10, "full": full });
+        fixture.send("POST", "/api/v1/imports", Some(payload)).await
     };
-    let (status, plan) = again(&names(&first)[..1]).await;
+    let (status, plan) = replan(&names(&first)[..1]).await;
     assert_eq!(status, StatusCode::OK, "{plan}");
     let second: ImportPlan = serde_json::from_value(plan).unwrap();
     assert_eq!((second.id, names(&second).len()), (first.id, 3));
-    assert_eq!(names(&second)[..2], names(&first)[1..], "those that had room stay");
+    assert_eq!(names(&second)[..2], names(&first)[1..], "fileservers with free space are kept");
     assert!(!names(&second).contains(&names(&first)[0]));
-    assert_eq!(fixture.plan("a").await, second, "a later run does not go back");
-    let (status, problem) = again(&["fs-1", "fs-2", "fs-3", "fs-4"]).await;
+    assert_eq!(fixture.plan("a").await, second, "a later run keeps the new placement");
+    let (status, problem) = replan(&["fs-1", "fs-2", "fs-3", "fs-4"]).await;
     assert_eq!(status, StatusCode::CONFLICT, "{problem}");
     assert_eq!(fixture.plan("a").await, second);
     fixture.scratch.close().await;
 }
 
 #[tokio::test]
-async fn who_plans_and_gives_up_an_import_is_kept() {
+async fn audits_plan_and_abandon() {
     let fixture = fixture().await;
-    fixture.fleet(4).await;
+    fixture.add_fileservers(4).await;
     let plan = fixture.plan("a").await;
     fixture.plan("a").await;
     let full = names(&plan)[0];
-    let ask = json!({ "name": "a", "object_format": "sha1", "wanted": 3, "bytes": 10, "full": [full] });
-    fixture.ask("POST", "/api/v1/imports", Some(ask)).await;
+    let payload = json!({ "name": "a", "object_format": "sha1", "wanted": 3, "bytes": 10, "full": [full] });
+    fixture.send("POST", "/api/v1/imports", Some(payload)).await;
     let abandon = format!("/api/v1/imports/{}/abandon", plan.id);
-    let (status, gone) = fixture.ask("POST", &abandon, Some(json!({}))).await;
+    let (status, gone) = fixture.send("POST", &abandon, Some(json!({}))).await;
     assert_eq!(status, StatusCode::OK, "{gone}");
-    let (_, kept) = fixture.ask("GET", "/api/v1/audit?subject=a", None).await;
-    let what: Vec<_> = kept["changes"].as_array().unwrap().iter().map(|one| one["what"].clone()).collect();
-    let (planned, given_up) = ("repo.plan-import", "repo.abandon-import");
-    assert_eq!(what, [given_up, planned, planned], "what changed nothing is not kept: {kept}");
-    assert_eq!(kept["changes"][2]["detail"]["fileservers"].as_array().unwrap().len(), 3);
+    let (_, audit) = fixture.send("GET", "/api/v1/audit?subject=a", None).await;
+    let actions: Vec<_> = audit["changes"].as_array().unwrap().iter().map(|entry| entry["what"].clone()).collect();
+    let (planned, abandoned) = ("repo.plan-import", "repo.abandon-import");
+    assert_eq!(actions, [abandoned, planned, planned], "a no-op is not audited: {audit}");
+    assert_eq!(audit["changes"][2]["detail"]["fileservers"].as_array().unwrap().len(), 3);
     fixture.scratch.close().await;
 }
 
 #[tokio::test]
-async fn an_import_puts_no_copy_on_a_fileserver_that_was_drained_since_it_was_planned() {
+async fn skips_fileserver_drained_after_planning() {
     let fixture = fixture().await;
-    fixture.fleet(5).await;
+    fixture.add_fileservers(5).await;
     let quiesce = async |name: &str| {
         let path = format!("/api/v1/fileservers/{name}/intent");
-        let (status, answer) = fixture.ask("PUT", &path, Some(json!({ "intent": "quiesce" }))).await;
-        assert_eq!(status, StatusCode::OK, "{answer}");
+        let (status, response) = fixture.send("PUT", &path, Some(json!({ "intent": "quiesce" }))).await;
+        assert_eq!(status, StatusCode::OK, "{response}");
     };
     let finish = async |plan: &ImportPlan| {
         let path = format!("/api/v1/imports/{}/finish", plan.id);
-        fixture.ask("POST", &path, Some(Fixture::receipts(plan, &[7, 7, 7]))).await
+        fixture.send("POST", &path, Some(ApiFixture::receipts(plan, &[7, 7, 7]))).await
     };
-    let (one, other) = (fixture.plan("a").await, fixture.plan("b").await);
-    quiesce(names(&one)[0]).await;
-    let (status, shown) = finish(&one).await;
-    assert_eq!(status, StatusCode::OK, "{shown}");
-    let copies = shown["replicas"].as_array().unwrap();
-    let on: Vec<_> = copies.iter().map(|copy| copy["fileserver"].as_str().unwrap()).collect();
-    assert!(on.len() == 2 && !on.contains(&names(&one)[0]), "what is missing is a finding: {shown}");
+    let (first, other) = (fixture.plan("a").await, fixture.plan("b").await);
+    quiesce(names(&first)[0]).await;
+    let (status, details) = finish(&first).await;
+    assert_eq!(status, StatusCode::OK, "{details}");
+    let replicas = details["replicas"].as_array().unwrap();
+    let on: Vec<_> = replicas.iter().map(|replica| replica["fileserver"].as_str().unwrap()).collect();
+    assert!(on.len() == 2 && !on.contains(&names(&first)[0]), "the missing replica becomes a finding: {details}");
     for name in names(&other) {
         quiesce(name).await;
     }
     let (status, problem) = finish(&other).await;
     assert_eq!(status, StatusCode::CONFLICT, "{problem}");
-    let said = problem["message"].as_str().unwrap();
-    assert!(said.starts_with("0 of 2 needed copies agree: ") && said.contains(" is to quiesce"), "{said}");
+    let message = problem["message"].as_str().unwrap();
+    assert!(message.starts_with("only 0 of 2 required replicas agree: ") && message.contains(" is set to quiesce"), "{message}");
     fixture.scratch.close().await;
 }

@@ -1,119 +1,119 @@
-//! Forecasts against what then happened, in backlogs that are worked off.
+//! Compares forecasts with the outcome of simulated backlogs.
 
 use super::*;
-use crate::model::chance::Chance;
+use crate::model::rng::Rng;
 
 const MINUTE: Millis = 60_000;
 const PERIOD: Millis = 2 * MINUTE;
 
-/// How a backlog goes.
+/// Parameters of a simulated backlog.
 #[derive(Debug, Clone, Copy)]
-struct Course {
+struct Scenario {
     open: i64,
-    /// Attempts at a time.
-    at_once: usize,
-    /// Of one, on average; each takes from a tenth of it to almost twice as long.
-    length: Millis,
-    /// New ones in a period, at most.
-    come: i64,
-    /// One attempt in so many fails, and is tried again.
-    fails: u64,
+    /// Concurrent attempts.
+    concurrency: usize,
+    /// Mean attempt duration. Each attempt takes 0.1 to 1.9 times as long.
+    mean_duration: Millis,
+    /// Maximum arrivals per period.
+    added: i64,
+    /// One in this many attempts fails and is retried.
+    fail_one_in: u64,
 }
 
-/// Looks every two minutes until nothing is left.
-fn worked_off(course: Course, seed: u64) -> Vec<Look> {
-    let chance = Chance::new(seed);
-    let attempt = |from: Millis| from + course.length / 10 + chance.up_to(course.length * 9 / 5);
-    let mut slots: Vec<Millis> = (0..course.at_once).map(|_| attempt(0)).collect();
-    let (mut left, mut at) = (course.open, 0);
-    let mut looks = vec![Look { at, left, gone: 0, come: left }];
-    while left > 0 {
+/// Simulates a backlog until it is empty, sampling every two minutes.
+fn simulate(scenario: Scenario, seed: u64) -> Vec<BacklogSample> {
+    let rng = Rng::new(seed);
+    let attempt = |from: Millis| from + scenario.mean_duration / 10 + rng.up_to(scenario.mean_duration * 9 / 5);
+    let mut slots: Vec<Millis> = (0..scenario.concurrency).map(|_| attempt(0)).collect();
+    let (mut remaining, mut at) = (scenario.open, 0);
+    let mut samples = vec![BacklogSample { at, left: remaining, completed: 0, added: remaining }];
+    while remaining > 0 {
         at += PERIOD;
-        let mut gone = 0;
+        let mut completed = 0;
         for slot in &mut slots {
-            while *slot <= at && gone < left {
-                gone += i64::from(!chance.next().is_multiple_of(course.fails));
+            while *slot <= at && completed < remaining {
+                completed += i64::from(!rng.next().is_multiple_of(scenario.fail_one_in));
                 *slot = attempt(*slot);
             }
         }
-        // What comes ends with the accident that it comes from.
-        let come = if left > course.open / 10 { chance.up_to(course.come) } else { 0 };
-        left = left - gone + come;
-        looks.push(Look { at, left, gone, come });
+        // Arrivals stop when the incident that causes them ends.
+        let added = if remaining > scenario.open / 10 { rng.up_to(scenario.added) } else { 0 };
+        remaining = remaining - completed + added;
+        samples.push(BacklogSample { at, left: remaining, completed, added });
     }
-    looks
+    samples
 }
 
-/// Forecasts on the way: how many there were, in how many the end was within the band, and how far they were off in
-/// hundredths of the time that was left.
-fn judged(course: Course) -> (usize, usize, Vec<i64>) {
-    let (mut all, mut within, mut off) = (0, 0, Vec::new());
+/// Returns the number of forecasts, how many intervals contained the actual end, and the sorted
+/// errors as percentages of the remaining time.
+fn measure_accuracy(scenario: Scenario) -> (usize, usize, Vec<i64>) {
+    let (mut total, mut within, mut errors) = (0, 0, Vec::new());
     for seed in 0..40 {
-        let looks = worked_off(course, seed);
-        let end = looks.last().unwrap().at;
-        for seen in [3, looks.len() / 4, looks.len() / 2, looks.len() * 3 / 4] {
-            let seen = &looks[..seen.clamp(3, looks.len() - 1)];
-            let now = seen.last().unwrap().at + MINUTE;
+        let samples = simulate(scenario, seed);
+        let end = samples.last().unwrap().at;
+        for observed in [3, samples.len() / 4, samples.len() / 2, samples.len() * 3 / 4] {
+            let observed = &samples[..observed.clamp(3, samples.len() - 1)];
+            let now = observed.last().unwrap().at + MINUTE;
             let ahead = end - now;
-            let Some(told) = forecast(seen, now, PERIOD) else {
-                assert!(seen.iter().all(|look| look.gone == 0), "something went: {seen:?}");
+            let Some(estimate) = forecast(observed, now, PERIOD) else {
+                assert!(observed.iter().all(|sample| sample.completed == 0), "no forecast despite progress: {observed:?}");
                 continue;
             };
             assert!(
-                told.least <= told.likely && told.most.is_none_or(|most| told.likely <= most),
-                "{told:?}"
+                estimate.earliest <= estimate.likely && estimate.most.is_none_or(|most| estimate.likely <= most),
+                "{estimate:?}"
             );
-            all += 1;
-            within += usize::from(told.least <= ahead && told.most.is_none_or(|most| ahead <= most));
-            off.push((told.likely - ahead).abs() * 100 / ahead.max(PERIOD));
+            total += 1;
+            within += usize::from(estimate.earliest <= ahead && estimate.most.is_none_or(|most| ahead <= most));
+            errors.push((estimate.likely - ahead).abs() * 100 / ahead.max(PERIOD));
         }
     }
-    off.sort_unstable();
-    (all, within, off)
+    errors.sort_unstable();
+    (total, within, errors)
 }
 
 #[test]
-fn what_was_foretold_is_what_then_happened() {
-    let plain = Course { open: 4_000, at_once: 32, length: 30_000, come: 0, fails: 20 };
-    for course in [
-        plain,
-        Course { open: 300, at_once: 4, length: 60_000, ..plain },
-        Course { come: 40, ..plain },
-        Course { open: 20_000, at_once: 200, length: 90_000, fails: 3, ..plain },
-        Course { open: 60, at_once: 2, length: 5 * MINUTE, ..plain },
+fn forecasts_match_simulation() {
+    let baseline = Scenario { open: 4_000, concurrency: 32, mean_duration: 30_000, added: 0, fail_one_in: 20 };
+    for scenario in [
+        baseline,
+        Scenario { open: 300, concurrency: 4, mean_duration: 60_000, ..baseline },
+        Scenario { added: 40, ..baseline },
+        Scenario { open: 20_000, concurrency: 200, mean_duration: 90_000, fail_one_in: 3, ..baseline },
+        Scenario { open: 60, concurrency: 2, mean_duration: 5 * MINUTE, ..baseline },
     ] {
-        let (all, within, off) = judged(course);
-        assert!(within * 100 >= all * 90, "{within} of {all} ended within their band: {course:?}");
-        assert!(off[off.len() / 2] <= 20, "half were off by more than {} %: {course:?}", off[off.len() / 2]);
+        let (total, within, errors) = measure_accuracy(scenario);
+        assert!(within * 100 >= total * 90, "{within} of {total} ended within the forecast interval: {scenario:?}");
+        assert!(errors[errors.len() / 2] <= 20, "median error is {} %: {scenario:?}", errors[errors.len() / 2]);
     }
 }
 
 #[test]
-fn a_band_narrows_as_more_is_seen() {
-    let looks = worked_off(Course { open: 9_000, at_once: 32, length: 30_000, come: 0, fails: 50 }, 1);
-    let width = |seen: usize| {
-        let told = forecast(&looks[..seen], looks[seen - 1].at, PERIOD).unwrap();
-        (told.most.unwrap() - told.least) * 100 / told.likely
+fn interval_narrows_with_more_samples() {
+    let samples = simulate(Scenario { open: 9_000, concurrency: 32, mean_duration: 30_000, added: 0, fail_one_in: 50 }, 1);
+    let width = |observed: usize| {
+        let estimate = forecast(&samples[..observed], samples[observed - 1].at, PERIOD).unwrap();
+        (estimate.most.unwrap() - estimate.earliest) * 100 / estimate.likely
     };
     assert!(width(2) > 2 * width(20), "{} %, {} %", width(2), width(20));
 }
 
 #[test]
-fn nothing_is_foretold_where_nothing_went_or_as_much_comes() {
-    let look = |minute: Millis, left, gone, come| Look { at: minute * MINUTE, left, gone, come };
+fn no_forecast_without_net_progress() {
+    let sample = |minute: Millis, remaining, completed, added| BacklogSample { at: minute * MINUTE, left: remaining, completed, added };
     assert_eq!(forecast(&[], 0, PERIOD), None);
-    assert_eq!(forecast(&[look(0, 9, 0, 9)], MINUTE, PERIOD), None, "one look");
-    assert_eq!(forecast(&[look(0, 9, 0, 9), look(2, 9, 0, 0)], 0, PERIOD), None, "nothing went");
-    assert_eq!(forecast(&[look(0, 9, 0, 9), look(2, 0, 9, 0)], 0, PERIOD), None, "nothing is left");
-    let even = [look(0, 9, 0, 9), look(2, 9, 3, 3), look(4, 9, 3, 3)];
-    assert_eq!(forecast(&even, 0, PERIOD), None, "as much comes as goes");
+    assert_eq!(forecast(&[sample(0, 9, 0, 9)], MINUTE, PERIOD), None, "single sample");
+    assert_eq!(forecast(&[sample(0, 9, 0, 9), sample(2, 9, 0, 0)], 0, PERIOD), None, "no progress");
+    assert_eq!(forecast(&[sample(0, 9, 0, 9), sample(2, 0, 9, 0)], 0, PERIOD), None, "empty backlog");
+    let even = [sample(0, 9, 0, 9), sample(2, 9, 3, 3), sample(4, 9, 3, 3)];
+    assert_eq!(forecast(&even, 0, PERIOD), None, "arrivals equal completions");
 }
 
 #[test]
-fn a_burst_is_work_and_no_habit() {
-    let look = |minute: Millis, left, gone, come| Look { at: minute * MINUTE, left, gone, come };
-    let looks = [look(0, 100, 0, 100), look(2, 80, 20, 0), look(4, 1_060, 20, 1_000), look(6, 1_040, 20, 0)];
-    let told = forecast(&looks, 6 * MINUTE, PERIOD).unwrap();
-    assert!((100..=110).contains(&(told.likely / MINUTE)), "{told:?}");
-    assert_eq!(told.per_hour, 600);
+fn burst_does_not_change_rate() {
+    let sample = |minute: Millis, remaining, completed, added| BacklogSample { at: minute * MINUTE, left: remaining, completed, added };
+    let samples = [sample(0, 100, 0, 100), sample(2, 80, 20, 0), sample(4, 1_060, 20, 1_000), sample(6, 1_040, 20, 0)];
+    let estimate = forecast(&samples, 6 * MINUTE, PERIOD).unwrap();
+    assert!((100..=110).contains(&(estimate.likely / MINUTE)), "{estimate:?}");
+    assert_eq!(estimate.per_hour, 600);
 }

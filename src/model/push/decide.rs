@@ -1,76 +1,77 @@
-//! Which commands of a push stand: each by its own old value against the references at one version, decided once for
-//! all copies.
+//! Accepts or rejects each command of a push by comparing its old value with the refs at one
+//! version. The decision is made once for all replicas.
 //!
-//! The verdicts are those of git's own receive-pack for a bare repository, and so are the words, where it has any.
-//! A client's command for a symbolic reference is one for what that leads to, as with git.
+//! Results match git's `receive-pack` on a bare repository, as do the messages where git has one.
+//! As in git, a client's command for a symbolic ref applies to its target.
 
-use super::super::checksum::Target;
+use super::super::checksum::RefTarget;
 use super::super::fleet::ObjectFormat;
 use super::super::refname;
-use super::super::wire::push::{Command, RefName};
-use super::listing::{Listing, is_object};
-use super::{HEAD, collides};
+use super::super::wire::push::{RefCommand, RefName};
+use super::listing::{RefListing, is_object_id};
+use super::{HEAD, has_path_conflict};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
-/// The longest part of a name between two slashes: a file's name, less `.lock`.
-const LONGEST_PART: usize = 250;
-/// The longest name: a path below the repository, less `.lock`.
-const LONGEST_NAME: usize = 4_000;
+/// Maximum length of one path component: the file name limit minus `.lock`.
+const MAX_COMPONENT_LEN: usize = 250;
+/// Maximum length of a ref name: the limit for a path in the repository, minus `.lock`.
+const MAX_REF_NAME_LEN: usize = 4_000;
 
-/// How commands are judged.
+/// Options for validating commands.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct Rules {
-    /// All stand or none.
+pub struct CommandRules {
+    /// Accept either all commands or none.
     pub atomic: bool,
-    /// The server's own commands: they may change HEAD and symbolic references, and are not led on by those.
+    /// The commands come from the server. They may change `HEAD` and symbolic refs, which are not
+    /// dereferenced.
     pub by_server: bool,
-    /// How objects are named.
+    /// The repository's object format.
     pub format: ObjectFormat,
 }
 
-/// Whether one command stands.
+/// The result for one command.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Decision {
-    /// It does.
-    Stand,
-    /// It does not.
-    Refuse(Reason),
+pub enum CommandDecision {
+    /// The command is accepted.
+    Accept,
+    /// The command is rejected.
+    Reject(RejectReason),
 }
 
-/// Why a command does not stand. Shown as git says it.
+/// Why a command was rejected. Displayed in git's wording.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Reason {
-    /// The name is none that a push may create or change.
+pub enum RejectReason {
+    /// A push may not create or update a ref with this name.
     FunnyName,
-    /// The name is too long for a file.
+    /// The name exceeds file system limits.
     TooLong,
-    /// The new value is none.
+    /// The new value is invalid.
     BadValue,
-    /// It must not be there, and is.
+    /// The ref to be created already exists.
     AlreadyExists,
-    /// It must be there, and is not.
+    /// The ref to be updated or deleted does not exist.
     DoesNotExist,
-    /// It has another value than the client believes.
+    /// The ref's value differs from the client's old value.
     Stale,
-    /// `a` and `a/b` cannot both be.
+    /// Directory/file conflict: `a` and `a/b` cannot coexist.
     Conflict,
-    /// A symbolic reference leads nowhere.
+    /// A symbolic ref cannot be resolved.
     BrokenSymbolic,
-    /// A symbolic reference and its target are to become different things.
+    /// A symbolic ref and its target are given different updates.
     Aliased,
-    /// An earlier command of this push changes the same reference.
-    Twice,
-    /// It is the branch that HEAD points at.
+    /// An earlier command of this push updates the same ref.
+    Duplicate,
+    /// The command deletes the branch that `HEAD` points at.
     CurrentBranch,
-    /// Another command of an atomic push does not stand.
+    /// Another command of an atomic push was rejected.
     Atomic,
 }
 
-impl Reason {
-    /// Git's words.
+impl RejectReason {
+    /// Returns git's message for this reason.
     #[must_use]
-    pub const fn words(self) -> &'static str {
+    pub const fn message(self) -> &'static str {
         match self {
             Self::FunnyName => "funny refname",
             Self::TooLong => "refname too long",
@@ -81,176 +82,177 @@ impl Reason {
             Self::Conflict => "refname conflict",
             Self::BrokenSymbolic => "broken symref",
             Self::Aliased => "inconsistent aliased update",
-            Self::Twice => "multiple updates for ref not allowed",
+            Self::Duplicate => "multiple updates for ref not allowed",
             Self::CurrentBranch => "deletion of the current branch prohibited",
             Self::Atomic => "atomic push failure",
         }
     }
 }
 
-impl fmt::Display for Reason {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        to.write_str(self.words())
+impl fmt::Display for RejectReason {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.message())
     }
 }
 
-/// What was decided about one push.
+/// The decisions for one push.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Decided {
-    /// One for each command, in their order.
-    pub decisions: Vec<Decision>,
-    /// What copies are told to do: those that stand and change something, by the name that they lead to, each with
-    /// the value that it has now. None: nothing need be opened.
-    pub commands: Vec<Command>,
+pub struct PushDecisions {
+    /// One decision per command, in order.
+    pub decisions: Vec<CommandDecision>,
+    /// The updates to send to replicas: accepted commands that change a ref, with resolved names
+    /// and current old values. If empty, no push needs to be opened.
+    pub commands: Vec<RefCommand>,
 }
 
-/// Decides every command against the references as they are now.
+/// Validates every command against the current refs.
 #[must_use]
-pub fn decide(commands: &[Command], now: &Listing, rules: Rules) -> Decided {
-    let mut judged: Vec<Judged> = commands.iter().map(|command| judge(command, now, rules)).collect();
-    judge_aliases(commands, &mut judged);
-    judge_repeated(&mut judged);
-    judge_conflicts(&mut judged, now, rules.atomic);
-    for index in 0..judged.len() {
-        if let Some(other) = judged[index].with {
-            judged[index].refused = judged[other].refused;
+pub fn decide(commands: &[RefCommand], current: &RefListing, rules: CommandRules) -> PushDecisions {
+    let mut checked: Vec<CheckedCommand> = commands.iter().map(|command| check_command(command, current, rules)).collect();
+    check_aliases(commands, &mut checked);
+    check_duplicates(&mut checked);
+    check_conflicts(&mut checked, current, rules.atomic);
+    for index in 0..checked.len() {
+        if let Some(other) = checked[index].alias_of {
+            checked[index].rejected = checked[other].rejected;
         }
     }
-    if rules.atomic && judged.iter().any(|one| one.refused.is_some()) {
-        for one in &mut judged {
-            one.refused.get_or_insert(Reason::Atomic);
+    if rules.atomic && checked.iter().any(|entry| entry.rejected.is_some()) {
+        for entry in &mut checked {
+            entry.rejected.get_or_insert(RejectReason::Atomic);
         }
     }
-    let decisions = judged.iter().map(|one| one.refused.map_or(Decision::Stand, Decision::Refuse));
+    let decisions = checked.iter().map(|entry| entry.rejected.map_or(CommandDecision::Accept, CommandDecision::Reject));
     let decisions = decisions.collect();
-    let done = judged.into_iter().filter(|one| one.refused.is_none() && !one.idle).map(|one| one.effect);
-    Decided { decisions, commands: done.collect() }
+    let updates = checked.into_iter().filter(|entry| entry.rejected.is_none() && !entry.is_noop).map(|entry| entry.effect);
+    PushDecisions { decisions, commands: updates.collect() }
 }
 
-/// One command on its way to a decision.
-struct Judged {
-    /// What it comes to.
-    effect: Command,
-    /// It was led on by a symbolic reference.
-    led: bool,
-    /// It stands without changing anything.
-    idle: bool,
-    /// It falls with the command of this index, which does what it asks for.
-    with: Option<usize>,
-    refused: Option<Reason>,
+/// Intermediate validation state of one command.
+struct CheckedCommand {
+    /// The resulting ref update.
+    effect: RefCommand,
+    /// The name was resolved through a symbolic ref.
+    via_symref: bool,
+    /// The command changes nothing.
+    is_noop: bool,
+    /// Index of the command that performs the same update and whose result this one shares.
+    alias_of: Option<usize>,
+    rejected: Option<RejectReason>,
 }
 
-fn judge(command: &Command, now: &Listing, rules: Rules) -> Judged {
-    let named = check_name(command, rules).and_then(|()| check_value(command, rules));
-    let target = match &named {
-        Ok(()) if !rules.by_server => now.resolve(&command.name).ok_or(Reason::BrokenSymbolic),
+fn check_command(command: &RefCommand, current: &RefListing, rules: CommandRules) -> CheckedCommand {
+    let validity = check_name(command, rules).and_then(|()| check_value(command, rules));
+    let target = match &validity {
+        Ok(()) if !rules.by_server => current.resolve(&command.name).ok_or(RejectReason::BrokenSymbolic),
         _ => Ok(command.name.clone()),
     };
-    let refused = named.err().or(target.as_ref().err().copied());
+    let rejected = validity.err().or(target.as_ref().err().copied());
     let name = target.unwrap_or_else(|_| command.name.clone());
-    let value = now.get(&name).cloned();
-    let refused =
-        refused.or_else(|| check_current(command, &name, now)).or_else(|| check_old(command, value.as_ref()));
-    Judged {
-        led: name != command.name,
-        idle: value == command.new,
-        with: None,
-        effect: Command { name, old: value, new: command.new.clone() },
-        refused,
+    let value = current.get(&name).cloned();
+    let rejected =
+        rejected.or_else(|| check_current(command, &name, current)).or_else(|| check_old(command, value.as_ref()));
+    CheckedCommand {
+        via_symref: name != command.name,
+        is_noop: value == command.new,
+        alias_of: None,
+        effect: RefCommand { name, old: value, new: command.new.clone() },
+        rejected,
     }
 }
 
-fn check_name(command: &Command, rules: Rules) -> Result<(), Reason> {
+fn check_name(command: &RefCommand, rules: CommandRules) -> Result<(), RejectReason> {
     let name = &command.name.0[..];
     if rules.by_server && name == HEAD && command.new.is_some() {
         return Ok(());
     }
-    // Git lets no push create anything directly below `refs/`, and deletes what is there. Its own `refs/stash` is there:
-    // a repository that is populated gets it as an imported one does.
+    // Git lets a push delete refs directly under `refs/` but not create them. The server may create
+    // them, so that a populated repository gets `refs/stash` just as an imported one does.
     let rest = name.strip_prefix(b"refs/").unwrap_or_default();
-    let deep = rest.contains(&b'/') || command.new.is_none() || rules.by_server;
-    if name.len() > LONGEST_NAME || name.split(|byte| *byte == b'/').any(|part| part.len() > LONGEST_PART) {
-        return Err(Reason::TooLong);
+    let depth_allowed = rest.contains(&b'/') || command.new.is_none() || rules.by_server;
+    if name.len() > MAX_REF_NAME_LEN || name.split(|byte| *byte == b'/').any(|component| component.len() > MAX_COMPONENT_LEN) {
+        return Err(RejectReason::TooLong);
     }
-    if deep && refname::is_reference(name) { Ok(()) } else { Err(Reason::FunnyName) }
+    if depth_allowed && refname::is_valid_ref(name) { Ok(()) } else { Err(RejectReason::FunnyName) }
 }
 
-fn check_value(command: &Command, rules: Rules) -> Result<(), Reason> {
-    let fits = match &command.new {
+fn check_value(command: &RefCommand, rules: CommandRules) -> Result<(), RejectReason> {
+    let is_valid = match &command.new {
         None => true,
-        Some(Target::Object(oid)) => is_object(oid, rules.format),
-        Some(Target::Symbolic(to)) => rules.by_server && refname::is_reference(to.as_bytes()),
+        Some(RefTarget::Object(oid)) => is_object_id(oid, rules.format),
+        Some(RefTarget::Symbolic(to)) => rules.by_server && refname::is_valid_ref(to.as_bytes()),
     };
-    if fits { Ok(()) } else { Err(Reason::BadValue) }
+    if is_valid { Ok(()) } else { Err(RejectReason::BadValue) }
 }
 
-fn check_current(command: &Command, name: &RefName, now: &Listing) -> Option<Reason> {
-    let is_current = matches!(&now.head, Target::Symbolic(to) if to.as_bytes() == name.0);
-    (command.new.is_none() && command.old.is_some() && is_current).then_some(Reason::CurrentBranch)
+fn check_current(command: &RefCommand, name: &RefName, current: &RefListing) -> Option<RejectReason> {
+    let is_current = matches!(&current.head, RefTarget::Symbolic(to) if to.as_bytes() == name.0);
+    (command.new.is_none() && command.old.is_some() && is_current).then_some(RejectReason::CurrentBranch)
 }
 
-fn check_old(command: &Command, value: Option<&Target>) -> Option<Reason> {
+fn check_old(command: &RefCommand, value: Option<&RefTarget>) -> Option<RejectReason> {
     match (&command.old, value) {
         (None, None) => None,
-        (None, Some(_)) if command.new.is_some() => Some(Reason::AlreadyExists),
-        (Some(_), None) => Some(Reason::DoesNotExist),
+        (None, Some(_)) if command.new.is_some() => Some(RejectReason::AlreadyExists),
+        (Some(_), None) => Some(RejectReason::DoesNotExist),
         (Some(old), Some(value)) if old == value => None,
-        (_, Some(_)) => Some(Reason::Stale),
+        (_, Some(_)) => Some(RejectReason::Stale),
     }
 }
 
-/// A symbolic reference and its target in one push must become the same; then the target's command does it.
-fn judge_aliases(commands: &[Command], judged: &mut [Judged]) {
+/// Requires identical updates for a symbolic ref and its target in one push. The target's command
+/// performs the update.
+fn check_aliases(commands: &[RefCommand], checked: &mut [CheckedCommand]) {
     let by_name: BTreeMap<&RefName, usize> =
         commands.iter().enumerate().rev().map(|(index, command)| (&command.name, index)).collect();
-    for index in 0..judged.len() {
-        if !judged[index].led || judged[index].refused == Some(Reason::FunnyName) {
+    for index in 0..checked.len() {
+        if !checked[index].via_symref || checked[index].rejected == Some(RejectReason::FunnyName) {
             continue;
         }
-        let Some(&other) = by_name.get(&judged[index].effect.name) else { continue };
+        let Some(&other) = by_name.get(&checked[index].effect.name) else { continue };
         if commands[other].old == commands[index].old && commands[other].new == commands[index].new {
-            judged[index].with = Some(other);
-            judged[index].idle = true;
+            checked[index].alias_of = Some(other);
+            checked[index].is_noop = true;
         } else {
-            judged[index].refused = Some(Reason::Aliased);
-            judged[other].refused = Some(Reason::Aliased);
+            checked[index].rejected = Some(RejectReason::Aliased);
+            checked[other].rejected = Some(RejectReason::Aliased);
         }
     }
 }
 
-/// Of several commands for one reference the first one that stands by itself does.
-fn judge_repeated(judged: &mut [Judged]) {
+/// Of several commands for one ref, accepts only the first valid one.
+fn check_duplicates(checked: &mut [CheckedCommand]) {
     let mut seen = BTreeSet::new();
-    for one in judged.iter_mut().filter(|one| one.refused.is_none() && one.with.is_none()) {
-        if !seen.insert(one.effect.name.clone()) {
-            one.refused = Some(Reason::Twice);
+    for entry in checked.iter_mut().filter(|entry| entry.rejected.is_none() && entry.alias_of.is_none()) {
+        if !seen.insert(entry.effect.name.clone()) {
+            entry.rejected = Some(RejectReason::Duplicate);
         }
     }
 }
 
-/// Names that are created must find their place free of what is there, is not deleted, or was created before.
-/// An atomic push is one transaction, in which no name can take the place of another.
-fn judge_conflicts(judged: &mut [Judged], now: &Listing, atomic: bool) {
-    let mut names: BTreeSet<&[u8]> = now.references.keys().map(|name| &name.0[..]).collect();
-    let (gone, made): (Vec<usize>, Vec<usize>) = (0..judged.len())
-        .filter(|index| judged[*index].refused.is_none() && !judged[*index].idle)
-        .filter(|index| judged[*index].effect.old.is_none() != judged[*index].effect.new.is_none())
-        .partition(|index| judged[*index].effect.new.is_none());
-    let mut refused = Vec::new();
+/// Rejects creations that conflict with a remaining or newly created ref. An atomic push is a
+/// single transaction, so its deletions do not free names.
+fn check_conflicts(checked: &mut [CheckedCommand], current: &RefListing, atomic: bool) {
+    let mut names: BTreeSet<&[u8]> = current.refs.keys().map(|name| &name.0[..]).collect();
+    let (deleted, created): (Vec<usize>, Vec<usize>) = (0..checked.len())
+        .filter(|index| checked[*index].rejected.is_none() && !checked[*index].is_noop)
+        .filter(|index| checked[*index].effect.old.is_none() != checked[*index].effect.new.is_none())
+        .partition(|index| checked[*index].effect.new.is_none());
+    let mut rejected = Vec::new();
     if !atomic {
-        for index in gone {
-            names.remove(&judged[index].effect.name.0[..]);
+        for index in deleted {
+            names.remove(&checked[index].effect.name.0[..]);
         }
     }
-    for index in made {
-        let name = &judged[index].effect.name;
-        if collides(&names, name) {
-            refused.push(index);
+    for index in created {
+        let name = &checked[index].effect.name;
+        if has_path_conflict(&names, name) {
+            rejected.push(index);
         } else {
             names.insert(&name.0);
         }
     }
-    for index in refused {
-        judged[index].refused = Some(Reason::Conflict);
+    for index in rejected {
+        checked[index].rejected = Some(RejectReason::Conflict);
     }
 }

@@ -1,121 +1,121 @@
-//! All references of one copy at one moment, as its agent lists them.
+//! A snapshot of a replica's refs, as listed by its agent.
 
-use super::super::checksum::{Checksum, ChecksumKey, Summer, Target};
+use super::super::checksum::{Checksum, ChecksumKey, ChecksumBuilder, RefTarget};
 use super::super::fleet::ObjectFormat;
 use super::super::refname;
-use super::super::wire::push::{Command, RefName};
+use super::super::wire::push::{RefCommand, RefName};
 use super::HEAD;
 use std::collections::BTreeMap;
 
-/// How deep git follows symbolic references.
-const DEEPEST: usize = 5;
+/// Maximum depth to which git follows symbolic refs.
+const MAX_SYMREF_DEPTH: usize = 5;
 
-/// HEAD and all references.
+/// `HEAD` and all refs of a replica.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Listing {
-    /// What HEAD points at.
-    pub head: Target,
-    /// All references by name, symbolic ones as such.
-    pub references: BTreeMap<RefName, Target>,
+pub struct RefListing {
+    /// The target of `HEAD`.
+    pub head: RefTarget,
+    /// All refs by name. Symbolic refs are not resolved.
+    pub refs: BTreeMap<RefName, RefTarget>,
 }
 
-/// A list of references that is not one.
+/// A malformed ref listing.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-#[error("the list of references cannot be read: {0}")]
-pub struct Unreadable(String);
+#[error("cannot parse the ref listing: {0}")]
+pub struct ParseListingError(String);
 
-impl Listing {
-    /// Reads the text form of [`wire`](super::super::wire).
+impl RefListing {
+    /// Parses the text format described in [`wire`](super::super::wire).
     ///
     /// # Errors
-    /// When a line is not one, or the text ends amid a line.
-    pub fn parse(text: &[u8], format: ObjectFormat) -> Result<Self, Unreadable> {
-        let body = text.strip_suffix(b"\n").ok_or_else(|| Unreadable("it ends amid a line".to_owned()))?;
+    /// Fails if a line is malformed or the text is truncated.
+    pub fn parse(text: &[u8], format: ObjectFormat) -> Result<Self, ParseListingError> {
+        let body = text.strip_suffix(b"\n").ok_or_else(|| ParseListingError("the last line is truncated".to_owned()))?;
         let mut lines = body.split(|byte| *byte == b'\n');
         let first = lines.next().unwrap_or_default();
-        let (head, name) = line(first, format).ok_or_else(|| broken(first))?;
-        // `HEAD <target>` stands the other way round.
+        let (head, name) = parse_line(first, format).ok_or_else(|| invalid_line(first))?;
+        // In `HEAD <target>` the name comes first, unlike in other lines.
         if name.0 != HEAD {
-            return Err(Unreadable("it does not begin with HEAD".to_owned()));
+            return Err(ParseListingError("the first line is not HEAD".to_owned()));
         }
-        let mut references = BTreeMap::new();
+        let mut refs = BTreeMap::new();
         for text in lines {
-            let (target, name) = line(text, format).ok_or_else(|| broken(text))?;
-            if name.0 == HEAD || references.insert(name, target).is_some() {
-                return Err(broken(text));
+            let (target, name) = parse_line(text, format).ok_or_else(|| invalid_line(text))?;
+            if name.0 == HEAD || refs.insert(name, target).is_some() {
+                return Err(invalid_line(text));
             }
         }
-        Ok(Self { head, references })
+        Ok(Self { head, refs })
     }
 
-    /// What HEAD or a reference points at.
+    /// Returns the target of `HEAD` or a ref.
     #[must_use]
-    pub fn get(&self, name: &RefName) -> Option<&Target> {
-        if name.0 == HEAD { Some(&self.head) } else { self.references.get(name) }
+    pub fn get(&self, name: &RefName) -> Option<&RefTarget> {
+        if name.0 == HEAD { Some(&self.head) } else { self.refs.get(name) }
     }
 
-    /// The reference that a name leads to: itself, or where symbolic ones end. It need not exist.
-    /// None: they lead in a circle, or too far.
+    /// Follows symbolic refs and returns the final name, which need not exist. Returns `None` if
+    /// the chain is cyclic or too long.
     #[must_use]
     pub fn resolve(&self, name: &RefName) -> Option<RefName> {
-        let mut at = name.clone();
-        for _ in 0..=DEEPEST {
-            match self.get(&at) {
-                Some(Target::Symbolic(to)) => at = RefName(to.clone().into_bytes()),
-                _ => return refname::is_reference(&at.0).then_some(at),
+        let mut current = name.clone();
+        for _ in 0..=MAX_SYMREF_DEPTH {
+            match self.get(&current) {
+                Some(RefTarget::Symbolic(to)) => current = RefName(to.clone().into_bytes()),
+                _ => return refname::is_valid_ref(&current.0).then_some(current),
             }
         }
         None
     }
 
-    /// Does commands, as a copy would.
-    pub fn apply(&mut self, commands: &[Command]) {
+    /// Applies commands as a replica would.
+    pub fn apply(&mut self, commands: &[RefCommand]) {
         for command in commands {
             match &command.new {
                 Some(new) if command.name.0 == HEAD => self.head = new.clone(),
-                Some(new) => drop(self.references.insert(command.name.clone(), new.clone())),
-                None => drop(self.references.remove(&command.name)),
+                Some(new) => drop(self.refs.insert(command.name.clone(), new.clone())),
+                None => drop(self.refs.remove(&command.name)),
             }
         }
     }
 
-    /// Its checksum.
+    /// Computes the checksum of the listing.
     #[must_use]
     pub fn checksum(&self, key: &ChecksumKey, format: ObjectFormat) -> Checksum {
-        let mut summer = Summer::new(key, format);
-        summer.add_head(&self.head);
-        for (name, target) in &self.references {
-            summer.add_reference(&name.0, target);
+        let mut builder = ChecksumBuilder::new(key, format);
+        builder.add_head(&self.head);
+        for (name, target) in &self.refs {
+            builder.add_ref(&name.0, target);
         }
-        summer.finish()
+        builder.finish()
     }
 }
 
-fn broken(line: &[u8]) -> Unreadable {
-    Unreadable(format!("a line says \"{}\"", line[..line.len().min(120)].escape_ascii()))
+fn invalid_line(line: &[u8]) -> ParseListingError {
+    ParseListingError(format!("invalid line \"{}\"", line[..line.len().min(120)].escape_ascii()))
 }
 
-/// What a line points at, and its name.
-fn line(text: &[u8], format: ObjectFormat) -> Option<(Target, RefName)> {
+/// Parses a line into its target and name.
+fn parse_line(text: &[u8], format: ObjectFormat) -> Option<(RefTarget, RefName)> {
     let space = text.iter().position(|byte| *byte == b' ')?;
     let (first, rest) = (&text[..space], &text[space + 1..]);
     if first == HEAD {
-        return Some((target(rest, format)?, RefName(HEAD.to_vec())));
+        return Some((parse_target(rest, format)?, RefName(HEAD.to_vec())));
     }
-    refname::is_reference(rest).then_some(())?;
-    Some((target(first, format)?, RefName(rest.to_vec())))
+    refname::is_valid_ref(rest).then_some(())?;
+    Some((parse_target(first, format)?, RefName(rest.to_vec())))
 }
 
-fn target(text: &[u8], format: ObjectFormat) -> Option<Target> {
+fn parse_target(text: &[u8], format: ObjectFormat) -> Option<RefTarget> {
     let text = std::str::from_utf8(text).ok()?;
     match text.strip_prefix("ref:") {
-        Some(to) => refname::is_target(to.as_bytes()).then(|| Target::Symbolic(to.to_owned())),
-        None => is_object(text, format).then(|| Target::Object(text.to_owned())),
+        Some(to) => refname::is_valid_symref_target(to.as_bytes()).then(|| RefTarget::Symbolic(to.to_owned())),
+        None => is_object_id(text, format).then(|| RefTarget::Object(text.to_owned())),
     }
 }
 
-/// Whether this names an object of this format, as git writes it; the null name does not.
-pub(super) fn is_object(text: &str, format: ObjectFormat) -> bool {
+/// Returns whether `text` is a non-null object ID of this format, in lowercase hexadecimal.
+pub(super) fn is_object_id(text: &str, format: ObjectFormat) -> bool {
     text.len() == format.hex_len()
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
         && text.bytes().any(|byte| byte != b'0')

@@ -1,70 +1,72 @@
-//! Counting votes. A vote counts only if the copy had what SQL holds definitive, and will have what SQL expects.
+//! Counts votes. A vote is valid only if the replica had the authoritative checksum and will have
+//! the expected new one.
 //!
-//! So two copies that came back from a snapshot cannot outvote the good one: their `before` is another, and they
-//! are marked not in sync at once.
+//! Two replicas restored from a snapshot therefore cannot outvote a healthy one. Their `before`
+//! checksum differs, and they are immediately marked out of sync.
 
 use super::super::checksum::Checksum;
 use super::super::fleet::quorum;
 use super::super::id::FileserverId;
 use super::super::wire::push::Vote;
 
-/// What is known of one voter's vote.
+/// The status of one voter's vote.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ballot {
-    /// It may still come.
-    Awaited,
-    /// It came.
+    /// The vote may still arrive.
+    Pending,
+    /// The vote arrived.
     Cast(Vote),
-    /// It will not come: refused, unreachable, or too late.
-    Lost,
+    /// The voter rejected the request, was unreachable or timed out.
+    Failed,
 }
 
-/// What is to be done now.
+/// The next action for a push, given the votes so far.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Verdict {
-    /// A quorum agrees: these commit, all others abort. Votes that are still awaited may be given a moment, as a
-    /// voter that is not told to commit will not be in sync.
+pub enum VoteOutcome {
+    /// A quorum agrees: these voters commit and all others abort. The caller may wait briefly for
+    /// pending votes, because a voter that does not commit goes out of sync.
     Commit {
-        /// Whose votes count.
-        to: Vec<FileserverId>,
+        /// The voters whose votes are valid.
+        voters: Vec<FileserverId>,
     },
-    /// No quorum can come about any more: all abort.
+    /// A quorum is no longer possible. All voters abort.
     Abort,
-    /// Neither yet.
+    /// More votes are needed.
     Wait,
 }
 
-/// The votes, counted.
+/// The result of counting votes.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Tally {
-    /// What is to be done.
-    pub verdict: Verdict,
-    /// Whose votes do not count: their copies are not what SQL holds, and not in sync from now on.
-    pub strayed: Vec<FileserverId>,
-    /// How many votes are still awaited.
-    pub awaited: u32,
+    /// The next action.
+    pub outcome: VoteOutcome,
+    /// Voters whose checksums differ from the database. They are now out of sync.
+    pub diverged: Vec<FileserverId>,
+    /// Number of pending votes.
+    pub pending: u32,
 }
 
-/// Counts the votes of all voters of a push. `seats` is the repository's, also where voters were fewer.
+/// Counts the votes of a push. The quorum derives from the repository's voter count, even if fewer
+/// replicas took part.
 #[must_use]
-pub fn tally(ballots: &[(FileserverId, Ballot)], seats: u32, definitive: &Checksum, new: &Checksum) -> Tally {
-    let (mut to, mut strayed, mut awaited) = (Vec::new(), Vec::new(), 0_u32);
+pub fn tally(ballots: &[(FileserverId, Ballot)], voter_count: u32, authoritative: &Checksum, new: &Checksum) -> Tally {
+    let (mut voters, mut diverged, mut pending) = (Vec::new(), Vec::new(), 0_u32);
     for (voter, ballot) in ballots {
         match ballot {
-            Ballot::Awaited => awaited += 1,
-            Ballot::Lost => {}
-            Ballot::Cast(vote) if vote.before == *definitive && vote.after == *new => to.push(*voter),
-            Ballot::Cast(_) => strayed.push(*voter),
+            Ballot::Pending => pending += 1,
+            Ballot::Failed => {}
+            Ballot::Cast(vote) if vote.before == *authoritative && vote.after == *new => voters.push(*voter),
+            Ballot::Cast(_) => diverged.push(*voter),
         }
     }
-    let counting = u32::try_from(to.len()).unwrap_or(u32::MAX);
-    let needed = quorum(seats);
-    let verdict = if counting >= needed {
-        Verdict::Commit { to }
-    } else if counting.saturating_add(awaited) < needed {
-        Verdict::Abort
+    let valid_votes = u32::try_from(voters.len()).unwrap_or(u32::MAX);
+    let needed = quorum(voter_count);
+    let outcome = if valid_votes >= needed {
+        VoteOutcome::Commit { voters }
+    } else if valid_votes.saturating_add(pending) < needed {
+        VoteOutcome::Abort
     } else {
-        Verdict::Wait
+        VoteOutcome::Wait
     };
-    Tally { verdict, strayed, awaited }
+    Tally { outcome, diverged, pending }
 }

@@ -1,10 +1,10 @@
-//! The rules, by cases that have happened and by laws that hold for all.
+//! Regression and property tests of the push rules.
 
-mod deciding;
+mod validation;
 mod voting;
 
 use super::*;
-use crate::model::checksum::Target;
+use crate::model::checksum::RefTarget;
 use crate::model::fleet::ObjectFormat;
 
 pub(super) fn key() -> ChecksumKey {
@@ -15,17 +15,18 @@ pub(super) fn name(text: &str) -> RefName {
     RefName(text.as_bytes().to_vec())
 }
 
-/// An object that is named by one hexadecimal digit.
-pub(super) fn object(digit: char) -> Target {
-    Target::Object(digit.to_string().repeat(40))
+/// Returns an object ID that repeats one hexadecimal digit.
+pub(super) fn object(digit: char) -> RefTarget {
+    RefTarget::Object(digit.to_string().repeat(40))
 }
 
-/// `refs/heads/<name> <old> <new>`, a digit each; `-`: none.
-pub(super) fn command(text: &str) -> Command {
-    let mut words = text.split(' ');
-    let mut next = || words.next().unwrap();
+/// Parses `<name> <old> <new>`. Names default to `refs/heads/`, and each value is one digit or `-`
+/// for none.
+pub(super) fn command(text: &str) -> RefCommand {
+    let mut fields = text.split(' ');
+    let mut next = || fields.next().unwrap();
     let value = |word: &str| match word.split_once(':') {
-        Some((_, to)) => Some(Target::Symbolic(format!("refs/heads/{to}"))),
+        Some((_, to)) => Some(RefTarget::Symbolic(format!("refs/heads/{to}"))),
         None => word.chars().next().filter(|digit| *digit != '-').map(object),
     };
     let short = next();
@@ -35,11 +36,11 @@ pub(super) fn command(text: &str) -> Command {
         format!("refs/heads/{short}")
     };
     let (old, new) = (value(next()), value(next()));
-    Command { name: name(&long), old, new }
+    RefCommand { name: name(&long), old, new }
 }
 
-/// HEAD at main, and these: `name digit`, or `name ref:other`.
-pub(super) fn listing(lines: &[&str]) -> Listing {
+/// Builds a listing with `HEAD` at `main` from lines of the form `name digit` or `name ref:other`.
+pub(super) fn listing(lines: &[&str]) -> RefListing {
     let text = lines.iter().fold("HEAD ref:refs/heads/main\n".to_owned(), |text, line| {
         let (name, to) = line.split_once(' ').unwrap();
         let to = match to.strip_prefix("ref:") {
@@ -48,47 +49,47 @@ pub(super) fn listing(lines: &[&str]) -> Listing {
         };
         format!("{text}{to} refs/heads/{name}\n")
     });
-    Listing::parse(text.as_bytes(), ObjectFormat::Sha1).unwrap()
+    RefListing::parse(text.as_bytes(), ObjectFormat::Sha1).unwrap()
 }
 
 #[test]
-fn deletions_come_before_what_takes_their_place() {
+fn deletions_precede_conflicting_creations() {
     let commands = ["a 1 -", "a/b - 2", "c/d 1 -", "c - 3", "e - 1", "a-b - 4"].map(command);
-    let order = transactions(&commands);
-    let names = |list: &[Command]| list.iter().map(|one| one.name.to_string()).collect::<Vec<_>>();
+    let order = split_transactions(&commands);
+    let names = |list: &[RefCommand]| list.iter().map(|entry| entry.name.to_string()).collect::<Vec<_>>();
     assert_eq!(names(&order.first), ["refs/heads/a", "refs/heads/c/d", "refs/heads/e", "refs/heads/a-b"]);
     assert_eq!(names(&order.second), ["refs/heads/a/b", "refs/heads/c"]);
-    assert!(transactions(&commands[1..2]).second.is_empty());
+    assert!(split_transactions(&commands[1..2]).second.is_empty());
 }
 
 #[test]
-fn a_checksum_of_another_key_cannot_be_gone_on_from() {
+fn cannot_resume_checksum_with_different_key() {
     let before = listing(&[]).checksum(&key(), ObjectFormat::Sha1);
-    assert!(after(&ChecksumKey { id: 2, secret: [7; 32] }, &before, &[]).is_none());
+    assert!(checksum_after(&ChecksumKey { id: 2, secret: [7; 32] }, &before, &[]).is_none());
 }
 
 #[test]
-fn a_new_head_changes_the_checksum_as_taking_it_again_does() {
-    let mut there = listing(&["main 1", "other 2"]);
-    let before = there.checksum(&key(), ObjectFormat::Sha1);
+fn incremental_head_update_matches_full_checksum() {
+    let mut refs = listing(&["main 1", "other 2"]);
+    let before = refs.checksum(&key(), ObjectFormat::Sha1);
     let commands = [command("HEAD ref:main ref:other")];
-    there.apply(&commands);
-    assert_eq!(there.head, Target::Symbolic("refs/heads/other".into()));
-    assert_eq!(after(&key(), &before, &commands), Some(there.checksum(&key(), ObjectFormat::Sha1)));
+    refs.apply(&commands);
+    assert_eq!(refs.head, RefTarget::Symbolic("refs/heads/other".into()));
+    assert_eq!(checksum_after(&key(), &before, &commands), Some(refs.checksum(&key(), ObjectFormat::Sha1)));
 }
 
 #[test]
-fn a_list_that_is_cut_off_or_names_what_is_no_reference_is_not_read() {
-    let one = "1".repeat(40);
+fn rejects_truncated_or_malformed_listing() {
+    let oid = "1".repeat(40);
     for bad in [
         "HEAD ref:refs/heads/main".to_owned(),
-        format!("{one} refs/heads/main\n"),
-        format!("HEAD {one}\n{one} refs/heads/../x\n"),
-        format!("HEAD {one}\n{one} refs/heads/a\n{one} refs/heads/a\n"),
-        format!("HEAD {one}\n{} refs/heads/a\n", "0".repeat(40)),
-        format!("HEAD {one}\n1111 refs/heads/a\n"),
+        format!("{oid} refs/heads/main\n"),
+        format!("HEAD {oid}\n{oid} refs/heads/../x\n"),
+        format!("HEAD {oid}\n{oid} refs/heads/a\n{oid} refs/heads/a\n"),
+        format!("HEAD {oid}\n{} refs/heads/a\n", "0".repeat(40)),
+        format!("HEAD {oid}\n1111 refs/heads/a\n"),
         "\n".to_owned(),
     ] {
-        assert!(Listing::parse(bad.as_bytes(), ObjectFormat::Sha1).is_err(), "{bad:?}");
+        assert!(RefListing::parse(bad.as_bytes(), ObjectFormat::Sha1).is_err(), "{bad:?}");
     }
 }

@@ -1,31 +1,32 @@
-//! Who votes on a push: chosen once, in the transaction that opens it, and recorded in its row.
+//! Selects the voters of a push. They are chosen once, in the transaction that opens the push, and
+//! recorded in its row.
 
 use super::super::fleet::{Intent, ReplicaState, quorum};
 use super::super::id::{FileserverId, RackId};
 use std::collections::BTreeSet;
 
-/// One replica, as the transaction that opens a push sees it.
+/// A replica as seen by the transaction that opens a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Candidate {
-    /// Where it is.
+pub struct VoterCandidate {
+    /// The replica's fileserver.
     pub fileserver: FileserverId,
     /// The rack of that fileserver.
     pub rack: RackId,
-    /// What it may do.
+    /// The replica's lifecycle state.
     pub state: ReplicaState,
-    /// What the operator wants of its fileserver.
+    /// The desired state of the fileserver.
     pub intent: Intent,
-    /// Whether live replicas there count.
+    /// Whether live replicas on the fileserver count towards the replication factor.
     pub counts: bool,
-    /// Whether it is in sync at the base version.
+    /// Whether the replica is in sync at the base version.
     pub in_sync: bool,
-    /// Whether the push's objects are there, whole and connected.
+    /// Whether the replica has received the push's objects and checked their connectivity.
     pub ready: bool,
 }
 
-impl Candidate {
-    /// Whether it takes this push at all.
-    fn takes_part(&self) -> bool {
+impl VoterCandidate {
+    /// Returns whether the replica takes part in the push, as a voter or a follower.
+    fn participates(&self) -> bool {
         self.ready && self.in_sync && matches!(self.state, ReplicaState::Live | ReplicaState::Leaving)
     }
 
@@ -35,56 +36,56 @@ impl Candidate {
     }
 }
 
-/// Who takes part in a push.
+/// The replicas that take part in a push.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Chosen {
-    /// Those whose votes count, in the order in which they were chosen.
+pub struct VoterSelection {
+    /// Replicas whose votes count, in selection order.
     pub voters: Vec<FileserverId>,
-    /// Those that get the commands after the verdict.
+    /// Replicas that receive the commands after the commit decision.
     pub followers: Vec<FileserverId>,
 }
 
-/// Why a push cannot be opened.
+/// Too few replicas are available to open a push.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
-#[error("{able} of {seats} copies can take a push now, {needed} must agree")]
-pub struct TooFew {
-    /// How many could vote.
-    pub able: u32,
-    /// How many share in a verdict.
-    pub seats: u32,
-    /// How many must agree.
+#[error("{eligible} of {voter_count} replicas can accept a push, the write quorum is {needed}")]
+pub struct QuorumUnavailable {
+    /// Number of eligible voters.
+    pub eligible: u32,
+    /// The repository's voter count.
+    pub voter_count: u32,
+    /// The write quorum.
     pub needed: u32,
 }
 
-/// Chooses voters: at most `seats`, countable ones first, of those one in each rack first, then what is leaving.
-/// Everybody else who is ready and in sync follows.
+/// Selects voters up to the voter count. Prefers countable replicas, and among them one per rack.
+/// All other ready, in-sync replicas become followers.
 ///
 /// # Errors
-/// When they are fewer than a quorum.
-pub fn choose(candidates: &[Candidate], seats: u32) -> Result<Chosen, TooFew> {
-    let takers: Vec<&Candidate> = candidates.iter().filter(|one| one.takes_part()).collect();
-    let able: Vec<&Candidate> = takers.iter().copied().filter(|one| one.intent != Intent::Retire).collect();
-    let order = in_order(&able);
-    let voters: Vec<FileserverId> = order.into_iter().take(seats as usize).collect();
-    let needed = quorum(seats);
+/// Fails if there are fewer voters than a quorum.
+pub fn select_voters(candidates: &[VoterCandidate], voter_count: u32) -> Result<VoterSelection, QuorumUnavailable> {
+    let participants: Vec<&VoterCandidate> = candidates.iter().filter(|candidate| candidate.participates()).collect();
+    let eligible: Vec<&VoterCandidate> = participants.iter().copied().filter(|candidate| candidate.intent != Intent::Retire).collect();
+    let order = preference_order(&eligible);
+    let voters: Vec<FileserverId> = order.into_iter().take(voter_count as usize).collect();
+    let needed = quorum(voter_count);
     let count = u32::try_from(voters.len()).unwrap_or(u32::MAX);
     if count < needed {
-        return Err(TooFew { able: count, seats, needed });
+        return Err(QuorumUnavailable { eligible: count, voter_count, needed });
     }
-    let ids = takers.iter().map(|one| one.fileserver);
+    let ids = participants.iter().map(|candidate| candidate.fileserver);
     let followers = ids.filter(|id| !voters.contains(id)).collect();
-    Ok(Chosen { voters, followers })
+    Ok(VoterSelection { voters, followers })
 }
 
-fn in_order(able: &[&Candidate]) -> Vec<FileserverId> {
+fn preference_order(eligible: &[&VoterCandidate]) -> Vec<FileserverId> {
     let mut racks = BTreeSet::new();
-    let mut order = Vec::with_capacity(able.len());
+    let mut order = Vec::with_capacity(eligible.len());
     for countable in [true, false] {
-        let mut again = Vec::new();
-        for one in able.iter().filter(|one| one.is_countable() == countable) {
-            if racks.insert(one.rack) { &mut order } else { &mut again }.push(one.fileserver);
+        let mut same_rack = Vec::new();
+        for candidate in eligible.iter().filter(|candidate| candidate.is_countable() == countable) {
+            if racks.insert(candidate.rack) { &mut order } else { &mut same_rack }.push(candidate.fileserver);
         }
-        order.append(&mut again);
+        order.append(&mut same_rack);
     }
     order
 }

@@ -1,158 +1,165 @@
-//! Pushes, as an agent sees them: objects first, then a prepared change of references, a vote, a verdict.
+//! RPC types for the agent's side of a push: receive objects, prepare the ref update, vote and
+//! finish.
 //!
-//! An **ingest** is what a router streams to an agent before the push is opened: objects in a
-//! directory of their own, checked, seen by nobody. Prepare moves them in and holds git's
-//! reference transaction open; finish ends it one way or the other. A fence ends all of it.
+//! An **ingest** holds the objects that a router streams to an agent before the push is opened.
+//! They are checked in a private directory that readers cannot see. Prepare moves them into the
+//! repository and holds git's ref transaction open, and finish commits or aborts it. A fence
+//! cancels any of these phases.
 
-use crate::model::checksum::{Checksum, Target};
+use crate::model::checksum::{Checksum, RefTarget};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use std::fmt;
 
-/// A reference's full name, or `HEAD`. Git allows any bytes but a few.
+/// A full ref name, or `HEAD`. Git allows almost any byte in a name.
 ///
-/// As JSON it is a string; a name that is not UTF-8 is `base64:` and its bytes (no
-/// reference's name holds a colon).
+/// Serialized as a JSON string. A name that is not UTF-8 is base64-encoded with the prefix
+/// `base64:`, which is unambiguous because ref names cannot contain a colon.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct RefName(pub Vec<u8>);
 
 impl fmt::Display for RefName {
-    fn fmt(&self, to: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(to, "{}", String::from_utf8_lossy(&self.0))
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", String::from_utf8_lossy(&self.0))
     }
 }
 
-/// What marks a name that is not UTF-8.
-const ENCODED: &str = "base64:";
+/// Prefix of a serialized name that is not UTF-8.
+const BASE64_PREFIX: &str = "base64:";
 
 impl Serialize for RefName {
-    fn serialize<S: Serializer>(&self, to: S) -> Result<S::Ok, S::Error> {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match std::str::from_utf8(&self.0) {
-            Ok(text) => to.serialize_str(text),
-            Err(_) => to.serialize_str(&format!("{ENCODED}{}", STANDARD.encode(&self.0))),
+            Ok(text) => serializer.serialize_str(text),
+            Err(_) => serializer.serialize_str(&format!("{BASE64_PREFIX}{}", STANDARD.encode(&self.0))),
         }
     }
 }
 
 impl<'de> Deserialize<'de> for RefName {
-    fn deserialize<D: Deserializer<'de>>(from: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(from)?;
-        match text.strip_prefix(ENCODED) {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        let text = String::deserialize(deserializer)?;
+        match text.strip_prefix(BASE64_PREFIX) {
             Some(encoded) => STANDARD.decode(encoded).map(Self).map_err(serde::de::Error::custom),
             None => Ok(Self(text.into_bytes())),
         }
     }
 }
 
-/// One reference that a push changes.
+/// One ref update in a push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Command {
-    /// Which one.
+pub struct RefCommand {
+    /// The ref to update.
     pub name: RefName,
-    /// What it must be now; none: it must not exist.
-    pub old: Option<Target>,
-    /// What it becomes; none: it is deleted.
-    pub new: Option<Target>,
+    /// The expected current value, or `None` if the ref must not exist.
+    pub old: Option<RefTarget>,
+    /// The new value, or `None` to delete the ref.
+    pub new: Option<RefTarget>,
 }
 
-/// Begin to take a push's objects.
+/// Starts receiving the objects of a push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IngestRequest {
-    /// All that the client asks for; each new value must be connected once the pack is in.
-    pub commands: Vec<Command>,
-    /// The largest pack, in bytes; 0: no bound but the disk's.
+    /// All of the client's commands. Each new value must be connected once the pack has arrived.
+    pub commands: Vec<RefCommand>,
+    /// Maximum pack size in bytes. 0 means limited only by disk space.
     #[serde(default)]
-    pub most_bytes: i64,
-    /// Whether faults of objects are let through, as an import's are: old histories hold odd objects.
+    #[serde(rename = "most_bytes")]
+    pub max_bytes: i64,
+    /// Whether to accept malformed objects, as an import does, because old histories contain them.
     #[serde(default)]
-    pub as_is: bool,
+    #[serde(rename = "as_is")]
+    pub skip_fsck: bool,
 }
 
-/// Where to send the objects.
+/// Identifies the ingest to upload objects to.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct IngestAnswer {
-    /// Names the ingest in what follows.
+pub struct IngestResponse {
+    /// Ingest ID for subsequent requests.
     pub ingest: String,
-    /// The highest epoch of any push of this repository that was heard of here: the next one's must be above it, also
-    /// where the database went back.
+    /// The highest push epoch that the agent has seen for this repository. The next epoch must
+    /// exceed it, even if the database was rolled back.
     #[serde(default)]
     pub pushed: i64,
 }
 
-/// The objects are here, whole and connected.
+/// The result of a pack upload whose objects are complete and connected.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Ready {
+pub struct IngestResult {
     /// Bytes of the pack as received.
     pub bytes: i64,
-    /// Objects in it.
+    /// Number of objects in the pack.
     pub objects: i64,
-    /// Commands whose new value is not connected or missing here, with git's words; the others stand.
+    /// Commands whose new value is missing or not connected on this replica. The other commands
+    /// passed.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    pub unfit: Vec<Unfit>,
+    #[serde(rename = "unfit")]
+    pub rejected: Vec<RejectedCommand>,
 }
 
-/// One command that cannot stand here.
+/// A command that this replica cannot apply.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Unfit {
-    /// Its reference.
+pub struct RejectedCommand {
+    /// Ref name.
     pub name: RefName,
-    /// Why, in git's words.
-    pub why: String,
+    /// Git's error message.
+    #[serde(rename = "why")]
+    pub reason: String,
 }
 
-/// Prepare references for a push that is open in SQL. The grant carries its epoch.
+/// Prepares the ref updates of a push that is open in the database. The grant carries the epoch.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrepareRequest {
-    /// The version that it builds on.
+    /// The version that the push builds on.
     pub base_version: i64,
-    /// The commands that stand, as decided when it was opened, each with the value that it has now.
-    pub commands: Vec<Command>,
+    /// The commands accepted when the push was opened, with their current old values.
+    pub commands: Vec<RefCommand>,
 }
 
-/// A copy's vote: it counts only if both checksums are what SQL expects. Where references have other values than the
-/// push builds on, nothing is prepared, and both are what the copy has.
+/// A replica's vote. It is valid only if both checksums match the database. If the refs differ from
+/// the push's old values, nothing is prepared and both checksums are the current one.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Vote {
-    /// Of the references as they are.
+    /// Checksum of the current refs.
     pub before: Checksum,
-    /// Of the references as they will be.
+    /// Checksum of the refs after the push.
     pub after: Checksum,
-    /// The highest version that was committed here.
+    /// The highest version committed on this replica.
     pub journal_version: i64,
 }
 
-/// End a prepared push.
+/// Commits or aborts a prepared push.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FinishRequest {
     /// Whether a quorum agreed.
     pub commit: bool,
 }
 
-/// How it ended here.
+/// The outcome of a push on one replica.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FinishAnswer {
-    /// Whether the references were changed, and are on disk with their directories.
+pub struct FinishResponse {
+    /// Whether the refs were updated and synced to disk, including their directories.
     pub committed: bool,
-    /// Of the references as they are now.
+    /// Checksum of the current refs.
     pub checksum: Checksum,
-    /// Bytes of the copy on disk.
+    /// The replica's size on disk.
     pub bytes: i64,
 }
 
-/// End whatever runs of this push epoch or a lower one, and refuse them from now on.
+/// Cancels running pushes up to an epoch and rejects them from now on.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct FenceRequest {
-    /// The highest epoch that is over.
+    /// The highest fenced epoch.
     pub epoch: i64,
 }
 
-/// What stands behind the fence.
+/// A replica's state after a fence.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-pub struct FenceAnswer {
-    /// Of the references, once nothing of the fenced epochs runs.
+pub struct FenceResponse {
+    /// Checksum of the refs after all fenced pushes have stopped.
     pub checksum: Checksum,
-    /// The highest version that was committed here.
+    /// The highest version committed on this replica.
     pub journal_version: i64,
 }
 
@@ -161,7 +168,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_of_any_bytes_come_back_as_they_were() {
+    fn ref_names_round_trip_through_json() {
         for name in [&b"refs/heads/main"[..], b"refs/heads/\xff\xfe", "refs/heads/größe".as_bytes()] {
             let name = RefName(name.to_vec());
             let text = serde_json::to_string(&name).unwrap();

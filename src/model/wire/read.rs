@@ -1,23 +1,28 @@
-//! The read protocol between routers and agents: request headers, response frames and failure reports.
+//! The read protocol between routers and agents: request headers, response frames and failure
+//! reports.
 
 use crate::words;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
-/// How many milliseconds the caller still waits for the first byte. Whoever passes a request on sends less.
+/// The caller's remaining timeout for the first byte, in milliseconds. Each hop forwards a smaller
+/// value.
 pub const DEADLINE_HEADER: &str = "trued-deadline-ms";
 
-/// Kinds of filters that a fetch may ask for, separated by spaces; absent: none.
+/// Space-separated filter kinds that a fetch may use. If absent, no filters are allowed.
 pub const FILTERS_HEADER: &str = "trued-filters";
 
-/// Refs to omit from advertisements, as encoded by [`crate::model::hidden_refs::HiddenRefs::to_header`].
+/// Refs to omit from advertisements, as encoded by
+/// [`crate::model::hidden_refs::HiddenRefs::to_header`].
 pub const HIDE_REFS_HEADER: &str = "trued-hide-refs";
 
-/// Requests a response made of [`Frame`]s. Without this header the response is plain Git smart HTTP.
+/// Requests a response made of [`Frame`]s. Without this header the response is plain Git smart
+/// HTTP.
 pub const FRAMED_HEADER: &str = "trued-framed";
 
-/// After more than this many bytes of git output, the router closes the connection instead of reusing it, and the
-/// agent waits for that. If the agent closed first, its kernel could discard the tail before a slow client needs it.
+/// After more than this many bytes of git output, the router closes the connection instead of
+/// reusing it, and the agent waits for that. If the agent closed first, its kernel could discard
+/// the tail before a slow client needs it.
 pub const ROUTER_CLOSES_AFTER: usize = 256 * 1024;
 
 /// The git command that serves a read.
@@ -61,7 +66,8 @@ impl ReadService {
 
 /// One unit of a framed response: a tag byte, a big-endian 64-bit length and the payload.
 ///
-/// A complete response ends with exactly one [`Frame::Exit`]. This distinguishes a git failure from a lost connection.
+/// A complete response ends with exactly one [`Frame::Exit`]. This distinguishes a git failure from
+/// a lost connection.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// Bytes to forward to the client.
@@ -112,8 +118,9 @@ pub enum FailureKind {
     BadBody,
     /// The agent proved that no replica can serve the request.
     InvalidRequest,
-    /// Git rejected the request in the protocol, for example for an unknown object. Healthy replicas can disagree:
-    /// they keep different unreachable objects, and a push does not reach all of them at the same instant.
+    /// Git rejected the request in the protocol, for example for an unknown object. Healthy
+    /// replicas can disagree: they keep different unreachable objects, and a push does not reach
+    /// all of them at the same instant.
     Rejected,
     /// Git was killed, timed out or ran out of resources.
     Interrupted,
@@ -134,31 +141,31 @@ pub enum FailureReport {
 }
 
 words!(
-    /// A kind of filter that a partial clone may ask for, as git names it.
-    Filter, "filter" {
-        /// No file's content.
+    /// A partial clone filter kind, using git's name.
+    CloneFilter, "filter" {
+        /// Omit all blobs.
         BlobNone = "blob:none",
-        /// No file's content above a size.
+        /// Omit blobs above a size.
         BlobLimit = "blob:limit",
-        /// No trees below a depth.
+        /// Omit trees beyond a depth.
         Tree = "tree",
-        /// What a list of paths in the repository names.
+        /// Include only paths matching a sparse-checkout list stored in the repository.
         SparseOid = "sparse:oid",
-        /// Objects of one type.
+        /// Include only objects of one type.
         ObjectType = "object:type",
-        /// Several at once; each must be allowed.
+        /// A combination of filters, each of which must be allowed.
         Combine = "combine",
     }
 );
 
-impl Filter {
-    /// Filters as the header has them.
+impl CloneFilter {
+    /// Formats filters as a header value.
     #[must_use]
     pub fn join(filters: &[Self]) -> String {
-        filters.iter().map(|one| one.as_str()).collect::<Vec<_>>().join(" ")
+        filters.iter().map(|filter| filter.as_str()).collect::<Vec<_>>().join(" ")
     }
 
-    /// Those that a header names; words that are none are passed over.
+    /// Parses a header value, ignoring unknown filters.
     #[must_use]
     pub fn split(header: &str) -> Vec<Self> {
         header.split_whitespace().filter_map(|word| word.parse().ok()).collect()
@@ -170,9 +177,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn filters_come_back_from_their_header_and_nothing_else_does() {
-        assert_eq!(Filter::split(&Filter::join(Filter::ALL)), Filter::ALL);
-        assert_eq!(Filter::split("blob:none  -c core.x=y tree"), [Filter::BlobNone, Filter::Tree]);
-        assert!(Filter::split("").is_empty());
+    fn filter_header_round_trips_and_ignores_unknown_values() {
+        assert_eq!(CloneFilter::split(&CloneFilter::join(CloneFilter::ALL)), CloneFilter::ALL);
+        assert_eq!(CloneFilter::split("blob:none  -c core.x=y tree"), [CloneFilter::BlobNone, CloneFilter::Tree]);
+        assert!(CloneFilter::split("").is_empty());
     }
 }

@@ -1,27 +1,26 @@
-//! The plan of a repair that is an operator's own program.
+//! Plans a repair that runs an operator-supplied program.
 //!
-//! There is nothing to choose: the finding says what it is about, and the program is what the
-//! repair's file names on the machine of its worker. A fileserver takes part whether or not it
-//! answers: that it does not may be just what the program is for.
+//! The finding gives the subject, and the repair file on the worker's machine gives the program.
+//! The fileserver need not be reachable, since the program may be meant to handle that.
 
-use super::gone;
+use super::subject_missing;
 use crate::model::attempt::{Plan, Step};
 use crate::model::finding::{Deferral, Finding};
 use crate::repair::Repair;
-use crate::repair::pressure::Pressure;
+use crate::repair::in_flight::InFlightLoad;
 use crate::repair::view::FleetView;
 
 pub(super) fn plan(
     finding: &Finding,
     repair: &Repair,
     fleet: &FleetView,
-    pressure: &dyn Pressure,
+    in_flight: &dyn InFlightLoad,
 ) -> Result<Plan, Deferral> {
     let (repository_id, destination_id) = (finding.subject.repository(), finding.subject.fileserver());
-    let repository = repository_id.map(|id| fleet.repositories.get(&id).ok_or_else(gone)).transpose()?;
+    let repository = repository_id.map(|id| fleet.repositories.get(&id).ok_or_else(subject_missing)).transpose()?;
     if let Some(id) = destination_id {
-        fleet.fileservers.get(&id).ok_or_else(gone)?;
-        pressure.barred(id).map_or(Ok(()), Err)?;
+        fleet.fileservers.get(&id).ok_or_else(subject_missing)?;
+        in_flight.limit_deferral(id).map_or(Ok(()), Err)?;
     }
     let size = repository.map_or(0, |view| view.repository.bytes.max(0));
     Ok(Plan {

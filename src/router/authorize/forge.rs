@@ -1,9 +1,11 @@
-//! Asking a forge whether somebody may: one GET with the client's own credentials, as web servers' `auth_request` does.
+//! Delegates authorization to a forge with one GET request that carries the client's credentials,
+//! like nginx's `auth_request`.
 //!
-//! 2xx is yes, 403 and 404 are no, 401 is "who are you?", all else is no answer. Answers are believed for a few seconds
-//! by who asked, what for, and the repository's number and name: a renamed one is asked about anew.
+//! 2xx allows, 403 and 404 deny, 401 requests authentication, and anything else counts as
+//! unavailable. Decisions are cached for a few seconds by credentials, access level, repository ID
+//! and name, so a rename causes a new check.
 
-use super::{Access, Credentials, Subject, Verdict};
+use super::{Access, ClientCredentials, AuthTarget, AuthDecision};
 use anyhow::Context as _;
 use reqwest::StatusCode;
 use reqwest::header::AUTHORIZATION;
@@ -12,112 +14,113 @@ use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Longest wait for an answer.
-const WITHIN: Duration = Duration::from_secs(5);
-/// Answers that are kept; past it, those that are over go, and then all.
-const MOST: usize = 20_000;
-/// The header in which it may say whom it let in.
-const WHO: &str = "trued-user";
+/// Timeout for an authorization request.
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+/// Maximum number of cached decisions. When full, expired entries are evicted first, then all
+/// entries.
+const MAX_CACHE_ENTRIES: usize = 20_000;
+/// Optional response header that names the authorized user.
+const USER_HEADER: &str = "trued-user";
 
-/// Who is asked.
+/// Client for an external authorization endpoint.
 #[derive(Debug)]
-pub struct Forge {
+pub struct ForgeAuthorizer {
     http: reqwest::Client,
     url: reqwest::Url,
-    believed_for: Duration,
-    /// A digest of all that was asked; no secret is kept.
-    answers: Mutex<HashMap<[u8; 32], (Instant, Verdict)>>,
+    cache_ttl: Duration,
+    /// Keyed by a digest of the request, so no secret is stored.
+    cache: Mutex<HashMap<[u8; 32], (Instant, AuthDecision)>>,
 }
 
-impl Forge {
-    /// A forge at this address.
+impl ForgeAuthorizer {
+    /// Creates a client for the endpoint at `url`.
     ///
     /// # Errors
-    /// When the address is none, or not of http://.
-    pub fn new(url: &str, believed_for: Duration) -> anyhow::Result<Self> {
-        let url: reqwest::Url = url.parse().with_context(|| format!("{url:?} is not an address"))?;
+    /// Fails if the URL is invalid or not `http://`.
+    pub fn new(url: &str, cache_ttl: Duration) -> anyhow::Result<Self> {
+        let url: reqwest::Url = url.parse().with_context(|| format!("{url:?} is not a valid URL"))?;
         anyhow::ensure!(
             url.scheme() == "http",
-            "router.authorizer is asked over http:// only: on loopback, or a network that you trust"
+            "router.authorizer supports only http://; use loopback or a trusted network"
         );
         let http = reqwest::Client::builder()
-            .timeout(WITHIN)
+            .timeout(REQUEST_TIMEOUT)
             .connect_timeout(Duration::from_secs(2))
             .redirect(reqwest::redirect::Policy::none())
             .no_proxy()
             .build()
-            .context("cannot make an HTTP client")?;
-        Ok(Self { http, url, believed_for, answers: Mutex::default() })
+            .context("cannot create an HTTP client")?;
+        Ok(Self { http, url, cache_ttl, cache: Mutex::default() })
     }
 
-    /// Asks, unless the answer is known.
-    pub async fn ask(&self, access: Access, subject: Subject<'_>, shown: Option<&Credentials>) -> Verdict {
-        let key = key(access, subject, shown);
-        if let Some(known) = self.known(&key, Instant::now()) {
-            return known;
+    /// Returns the cached decision, or requests a new one.
+    pub async fn authorize(&self, access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> AuthDecision {
+        let key = key(access, target, credentials);
+        if let Some(cached) = self.cached(&key, Instant::now()) {
+            return cached;
         }
-        let verdict = self.question(access, subject, shown).await;
-        if verdict != Verdict::Away {
-            self.believe(key, &verdict, Instant::now());
+        let decision = self.request_decision(access, target, credentials).await;
+        if decision != AuthDecision::Unavailable {
+            self.cache_decision(key, &decision, Instant::now());
         }
-        verdict
+        decision
     }
 
-    async fn question(&self, access: Access, subject: Subject<'_>, shown: Option<&Credentials>) -> Verdict {
-        let query = [("repository", subject.name), ("access", access.as_str())];
+    async fn request_decision(&self, access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> AuthDecision {
+        let query = [("repository", target.name), ("access", access.as_str())];
         let mut request = self.http.get(self.url.clone()).query(&query);
-        if let Some(shown) = shown {
-            request = request.header(AUTHORIZATION, &shown.header);
+        if let Some(credentials) = credentials {
+            request = request.header(AUTHORIZATION, &credentials.header);
         }
         match request.send().await {
-            Ok(answer) => verdict(answer.status(), answer.headers().get(WHO)),
+            Ok(response) => decision_for_status(response.status(), response.headers().get(USER_HEADER)),
             Err(error) => {
                 let error = error.without_url();
-                tracing::warn!(error = &error as &dyn std::error::Error, "the authorizer does not answer");
-                Verdict::Away
+                tracing::warn!(error = &error as &dyn std::error::Error, "authorizer request failed");
+                AuthDecision::Unavailable
             }
         }
     }
 
-    fn known(&self, key: &[u8; 32], now: Instant) -> Option<Verdict> {
-        let answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        answers.get(key).filter(|(until, _)| *until > now).map(|(_, verdict)| verdict.clone())
+    fn cached(&self, key: &[u8; 32], now: Instant) -> Option<AuthDecision> {
+        let cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        cache.get(key).filter(|(until, _)| *until > now).map(|(_, decision)| decision.clone())
     }
 
-    fn believe(&self, key: [u8; 32], verdict: &Verdict, now: Instant) {
-        let mut answers = self.answers.lock().unwrap_or_else(PoisonError::into_inner);
-        if answers.len() >= MOST {
-            answers.retain(|_, (until, _)| *until > now);
-            if answers.len() >= MOST {
-                answers.clear();
+    fn cache_decision(&self, key: [u8; 32], decision: &AuthDecision, now: Instant) {
+        let mut cache = self.cache.lock().unwrap_or_else(PoisonError::into_inner);
+        if cache.len() >= MAX_CACHE_ENTRIES {
+            cache.retain(|_, (until, _)| *until > now);
+            if cache.len() >= MAX_CACHE_ENTRIES {
+                cache.clear();
             }
         }
-        answers.insert(key, (now + self.believed_for, verdict.clone()));
+        cache.insert(key, (now + self.cache_ttl, decision.clone()));
     }
 }
 
-fn verdict(status: StatusCode, who: Option<&reqwest::header::HeaderValue>) -> Verdict {
+fn decision_for_status(status: StatusCode, user: Option<&reqwest::header::HeaderValue>) -> AuthDecision {
     match status {
-        StatusCode::UNAUTHORIZED => Verdict::Unknown,
-        StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => Verdict::Hidden,
+        StatusCode::UNAUTHORIZED => AuthDecision::Unauthenticated,
+        StatusCode::FORBIDDEN | StatusCode::NOT_FOUND => AuthDecision::Hidden,
         status if status.is_success() => {
-            let who = who.and_then(|value| value.to_str().ok()).unwrap_or("the forge's");
-            Verdict::Allowed(who.chars().take(128).collect())
+            let user = user.and_then(|value| value.to_str().ok()).unwrap_or("forge user");
+            AuthDecision::Allowed(user.chars().take(128).collect())
         }
         status => {
-            tracing::warn!(%status, "the authorizer gave no answer");
-            Verdict::Away
+            tracing::warn!(%status, "authorizer returned an unexpected status");
+            AuthDecision::Unavailable
         }
     }
 }
 
-fn key(access: Access, subject: Subject<'_>, shown: Option<&Credentials>) -> [u8; 32] {
+fn key(access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCredentials>) -> [u8; 32] {
     let mut hasher = blake3::Hasher::new();
-    let id = subject.id.map_or(String::new(), |id| id.to_string());
-    let header = shown.map_or("", |shown| shown.header.as_str());
-    for word in [access.as_str(), id.as_str(), subject.name, header] {
-        hasher.update(&word.len().to_le_bytes());
-        hasher.update(word.as_bytes());
+    let id = target.id.map_or(String::new(), |id| id.to_string());
+    let header = credentials.map_or("", |credentials| credentials.header.as_str());
+    for field in [access.as_str(), id.as_str(), target.name, header] {
+        hasher.update(&field.len().to_le_bytes());
+        hasher.update(field.as_bytes());
     }
     *hasher.finalize().as_bytes()
 }
@@ -134,74 +137,74 @@ mod tests {
     use std::sync::Arc;
     use std::sync::atomic::{AtomicU32, Ordering};
 
-    async fn answer(
-        State(asked): State<Arc<AtomicU32>>,
+    async fn handler(
+        State(request_count): State<Arc<AtomicU32>>,
         Query(query): Query<HashMap<String, String>>,
         headers: HeaderMap,
     ) -> (StatusCode, [(&'static str, &'static str); 1]) {
-        asked.fetch_add(1, Ordering::Relaxed);
-        let shown = headers.get("authorization").and_then(|value| value.to_str().ok());
-        let status = match (shown, query["repository"].as_str(), query["access"].as_str()) {
+        request_count.fetch_add(1, Ordering::Relaxed);
+        let credentials = headers.get("authorization").and_then(|value| value.to_str().ok());
+        let status = match (credentials, query["repository"].as_str(), query["access"].as_str()) {
             (None, "closed", _) => StatusCode::NOT_FOUND,
             (None, ..) => StatusCode::UNAUTHORIZED,
             (_, "a b/ü", "read") => StatusCode::NO_CONTENT,
             (_, "broken", _) | (_, "half", "read") => StatusCode::BAD_GATEWAY,
             _ => StatusCode::FORBIDDEN,
         };
-        (status, [(WHO, "alice")])
+        (status, [(USER_HEADER, "alice")])
     }
 
-    async fn forge(shutdown: &Shutdown, believed_for: Duration) -> (Arc<AtomicU32>, Forge) {
-        let asked = Arc::new(AtomicU32::new(0));
+    async fn forge(shutdown: &Shutdown, cache_ttl: Duration) -> (Arc<AtomicU32>, ForgeAuthorizer) {
+        let request_count = Arc::new(AtomicU32::new(0));
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/may", listener.local_addr().unwrap());
-        let routes = Router::new().route("/may", get(answer)).with_state(Arc::clone(&asked));
+        let routes = Router::new().route("/may", get(handler)).with_state(Arc::clone(&request_count));
         shutdown.spawn_once(async move { axum::serve(listener, routes).await.unwrap() });
-        (asked, Forge::new(&url, believed_for).unwrap())
+        (request_count, ForgeAuthorizer::new(&url, cache_ttl).unwrap())
     }
 
-    fn subject(name: &str) -> Subject<'_> {
-        Subject { name, id: Some(1) }
+    fn target(name: &str) -> AuthTarget<'_> {
+        AuthTarget { name, id: Some(1) }
     }
 
     #[tokio::test]
-    async fn its_answers_are_believed_for_a_while_for_the_same_question_only() {
+    async fn caches_decisions_per_request() {
         let shutdown = Shutdown::new();
-        let (asked, forge) = forge(&shutdown, Duration::from_mins(1)).await;
-        let shown = Credentials::read("Bearer x").unwrap();
+        let (request_count, forge) = forge(&shutdown, Duration::from_mins(1)).await;
+        let credentials = ClientCredentials::parse("Bearer x").unwrap();
         for _ in 0..3 {
-            let verdict = forge.ask(Access::Read, subject("a b/ü"), Some(&shown)).await;
-            assert_eq!(verdict, Verdict::Allowed("alice".into()));
+            let decision = forge.authorize(Access::Read, target("a b/ü"), Some(&credentials)).await;
+            assert_eq!(decision, AuthDecision::Allowed("alice".into()));
         }
-        assert_eq!(asked.load(Ordering::Relaxed), 1);
-        assert_eq!(forge.ask(Access::Write, subject("a b/ü"), Some(&shown)).await, Verdict::Hidden);
-        assert_eq!(forge.ask(Access::Read, subject("a b/ü"), None).await, Verdict::Unknown);
-        let renamed = Subject { name: "a b/ü", id: Some(2) };
-        forge.ask(Access::Read, renamed, Some(&shown)).await;
-        assert_eq!(asked.load(Ordering::Relaxed), 4);
+        assert_eq!(request_count.load(Ordering::Relaxed), 1);
+        assert_eq!(forge.authorize(Access::Write, target("a b/ü"), Some(&credentials)).await, AuthDecision::Hidden);
+        assert_eq!(forge.authorize(Access::Read, target("a b/ü"), None).await, AuthDecision::Unauthenticated);
+        let renamed = AuthTarget { name: "a b/ü", id: Some(2) };
+        forge.authorize(Access::Read, renamed, Some(&credentials)).await;
+        assert_eq!(request_count.load(Ordering::Relaxed), 4);
     }
 
     #[tokio::test]
-    async fn whoever_showed_nothing_is_asked_for_a_name_where_the_forge_says_no() {
+    async fn challenges_anonymous_client_when_forge_denies() {
         let shutdown = Shutdown::new();
         let authorizer = Authorizer::new(None, None, Some(forge(&shutdown, Duration::ZERO).await.1));
         for access in [Access::Read, Access::Write] {
-            assert_eq!(authorizer.may(access, subject("closed"), None).await, Verdict::Unknown);
+            assert_eq!(authorizer.authorize(access, target("closed"), None).await, AuthDecision::Unauthenticated);
         }
     }
 
     #[tokio::test]
-    async fn an_authorizer_that_fails_is_no_yes_and_not_remembered() {
+    async fn forge_failure_is_neither_allowed_nor_cached() {
         let shutdown = Shutdown::new();
-        let (asked, forge) = forge(&shutdown, Duration::from_mins(1)).await;
-        let shown = Credentials::read("Bearer x").unwrap();
+        let (request_count, forge) = forge(&shutdown, Duration::from_mins(1)).await;
+        let credentials = ClientCredentials::parse("Bearer x").unwrap();
         for _ in 0..2 {
-            assert_eq!(forge.ask(Access::Read, subject("broken"), Some(&shown)).await, Verdict::Away);
+            assert_eq!(forge.authorize(Access::Read, target("broken"), Some(&credentials)).await, AuthDecision::Unavailable);
         }
-        assert_eq!(asked.load(Ordering::Relaxed), 2);
+        assert_eq!(request_count.load(Ordering::Relaxed), 2);
         let authorizer = Authorizer::new(None, None, Some(forge));
-        let verdict = authorizer.may(Access::Write, subject("half"), Some(&shown)).await;
-        assert_eq!(verdict, Verdict::Away, "it may be there, to be read");
-        assert!(Forge::new("https://forge.example/may", Duration::ZERO).is_err());
+        let decision = authorizer.authorize(Access::Write, target("half"), Some(&credentials)).await;
+        assert_eq!(decision, AuthDecision::Unavailable, "the repository may exist and be readable");
+        assert!(ForgeAuthorizer::new("https://forge.example/may", Duration::ZERO).is_err());
     }
 }

@@ -1,8 +1,9 @@
-//! The file of tokens: a line each, `NAME sha256:DIGEST read|write PATTERN…`.
+//! The token file. Each line is `NAME sha256:DIGEST read|write PATTERN…`.
 //!
-//! The file holds digests, so reading it gives nobody a token: tokens are to be long and random, which is what makes a
-//! plain digest do. In a pattern `*` stands for anything within a part of a name, `**` for anything. The file is read
-//! again when it changes; while it cannot be read, or a line of it is wrong, what was read last holds.
+//! The file stores only digests, so it does not reveal tokens. An unsalted digest suffices because
+//! tokens must be long and random. In patterns, `*` matches within one path component and `**`
+//! matches anything. The file is reloaded when it changes. If it is unreadable or invalid, the
+//! previous tokens remain in effect.
 
 use super::Access;
 use sha2::{Digest as _, Sha256};
@@ -12,113 +13,114 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError, RwLock};
 use std::time::SystemTime;
 
-/// The largest file that is read: a hundred thousand tokens.
-const LARGEST: u64 = 16 << 20;
+/// Maximum file size, enough for about 100,000 tokens.
+const MAX_FILE_SIZE: u64 = 16 << 20;
 
-/// One line.
+/// One entry of the token file.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Token {
-    /// Whose it is.
+pub struct ClientToken {
+    /// Name of the token's owner.
     pub name: String,
-    /// What may be done with it; writing includes reading.
+    /// The granted access. Write includes read.
     pub access: Access,
     patterns: Vec<String>,
 }
 
-impl Token {
-    /// Whether it is for a repository of this name.
+impl ClientToken {
+    /// Returns whether the token applies to the named repository.
     #[must_use]
     pub fn covers(&self, name: &str) -> bool {
         self.patterns.iter().any(|pattern| matches(pattern.as_bytes(), name.as_bytes()))
     }
 }
 
-/// What is wrong with the file.
+/// Why the token file could not be loaded.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum TokenError {
-    /// It cannot be read.
-    #[error("cannot read the tokens in {path}: {why}")]
+pub enum TokenFileError {
+    /// The file is unreadable.
+    #[error("cannot read token file {path}: {reason}")]
     Unreadable {
-        /// The file.
+        /// File path.
         path: String,
-        /// The system's words.
-        why: String,
+        /// The underlying error.
+        reason: String,
     },
-    /// A line is not one of a token.
-    #[error("{path}:{line}: {why}")]
-    Line {
-        /// The file.
+    /// A line is invalid.
+    #[error("{path}:{line}: {reason}")]
+    InvalidLine {
+        /// File path.
         path: String,
-        /// The line, from 1.
+        /// Line number, starting at 1.
         line: usize,
-        /// What is wrong.
-        why: &'static str,
+        /// Description of the problem.
+        reason: &'static str,
     },
 }
 
-type Tokens = HashMap<String, Arc<Token>>;
+type Tokens = HashMap<String, Arc<ClientToken>>;
 
-/// The file as it was last read.
+/// The most recently loaded token file.
 #[derive(Debug)]
 pub struct TokenFile {
     path: PathBuf,
     tokens: RwLock<Tokens>,
-    /// What the file looked like then: when it was written, how long it was. None: it is to be read again.
-    looks: Mutex<Option<(SystemTime, u64)>>,
+    /// Modification time and size at the last load. `None` forces a reload.
+    last_fingerprint: Mutex<Option<(SystemTime, u64)>>,
 }
 
 impl TokenFile {
-    /// Reads it.
+    /// Loads the token file.
     ///
     /// # Errors
-    /// When it cannot be read, or a line is wrong.
-    pub fn open(path: &Path) -> Result<Self, TokenError> {
-        // The look comes first: what is written while it is read is seen by the next one.
-        let looks = Mutex::new(look_of(path));
+    /// Fails if the file is unreadable or a line is invalid.
+    pub fn open(path: &Path) -> Result<Self, TokenFileError> {
+        // Take the fingerprint first, so that a write during the read triggers a reload.
+        let last_fingerprint = Mutex::new(fingerprint(path));
         let tokens = RwLock::new(read(path)?);
-        Ok(Self { path: path.to_owned(), tokens, looks })
+        Ok(Self { path: path.to_owned(), tokens, last_fingerprint })
     }
 
-    /// The token with this secret.
+    /// Returns the token with this secret.
     #[must_use]
-    pub fn find(&self, secret: &str) -> Option<Arc<Token>> {
+    pub fn find(&self, secret: &str) -> Option<Arc<ClientToken>> {
         self.tokens.read().unwrap_or_else(PoisonError::into_inner).get(&digest(secret)).cloned()
     }
 
-    /// Reads it again if it changed.
-    pub fn look(&self) {
-        let look = look_of(&self.path);
-        let mut looks = self.looks.lock().unwrap_or_else(PoisonError::into_inner);
-        if look == *looks {
+    /// Reloads the file if it has changed.
+    pub fn poll(&self) {
+        let poll = fingerprint(&self.path);
+        let mut last_fingerprint = self.last_fingerprint.lock().unwrap_or_else(PoisonError::into_inner);
+        if poll == *last_fingerprint {
             return;
         }
-        let is_told = looks.is_none();
-        *looks = look;
+        let already_logged = last_fingerprint.is_none();
+        *last_fingerprint = poll;
         match read(&self.path) {
             Ok(tokens) => {
-                tracing::info!(tokens = tokens.len(), "the file of tokens was read again");
+                tracing::info!(tokens = tokens.len(), "token file reloaded");
                 *self.tokens.write().unwrap_or_else(PoisonError::into_inner) = tokens;
             }
             Err(error) => {
-                // What kept it from being read may go without a trace in the file: its mode, or this process's bounds.
-                if matches!(error, TokenError::Unreadable { .. }) {
-                    *looks = None;
-                    if is_told {
+                // Read errors such as permissions or resource limits can clear without changing the
+                // fingerprint, so retry.
+                if matches!(error, TokenFileError::Unreadable { .. }) {
+                    *last_fingerprint = None;
+                    if already_logged {
                         return;
                     }
                 }
-                tracing::error!(%error, "the tokens that were read before still hold");
+                tracing::error!(%error, "cannot reload the token file; using the previous tokens");
             }
         }
     }
 }
 
-fn look_of(path: &Path) -> Option<(SystemTime, u64)> {
+fn fingerprint(path: &Path) -> Option<(SystemTime, u64)> {
     let metadata = std::fs::metadata(path).ok()?;
     Some((metadata.modified().ok()?, metadata.len()))
 }
 
-/// What stands in the file for a secret: its SHA-256 in hexadecimal digits.
+/// Returns the hexadecimal SHA-256 of a secret, as stored in the file.
 #[must_use]
 pub fn digest(secret: &str) -> String {
     Sha256::digest(secret.as_bytes()).iter().fold(String::with_capacity(64), |mut text, byte| {
@@ -127,12 +129,12 @@ pub fn digest(secret: &str) -> String {
     })
 }
 
-fn read(path: &Path) -> Result<Tokens, TokenError> {
-    let shown = path.display().to_string();
-    let unreadable = |why: String| TokenError::Unreadable { path: shown.clone(), why };
+fn read(path: &Path) -> Result<Tokens, TokenFileError> {
+    let display_path = path.display().to_string();
+    let unreadable = |reason: String| TokenFileError::Unreadable { path: display_path.clone(), reason };
     let size = std::fs::metadata(path).map_err(|error| unreadable(error.to_string()))?.len();
-    if size > LARGEST {
-        return Err(unreadable(format!("it is larger than {LARGEST} bytes")));
+    if size > MAX_FILE_SIZE {
+        return Err(unreadable(format!("file is larger than {MAX_FILE_SIZE} bytes")));
     }
     let text = std::fs::read_to_string(path).map_err(|error| unreadable(error.to_string()))?;
     let mut tokens = Tokens::new();
@@ -141,54 +143,55 @@ fn read(path: &Path) -> Result<Tokens, TokenError> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
-        let wrong = |why| TokenError::Line { path: shown.clone(), line: number, why };
-        let (digest, token) = token(line).map_err(wrong)?;
+        let invalid = |reason| TokenFileError::InvalidLine { path: display_path.clone(), line: number, reason };
+        let (digest, token) = parse_line(line).map_err(invalid)?;
         if tokens.insert(digest, Arc::new(token)).is_some() {
-            return Err(wrong("a line above has this digest too; a token has one line"));
+            return Err(invalid("duplicate digest; each token may appear only once"));
         }
     }
     Ok(tokens)
 }
 
-fn token(line: &str) -> Result<(String, Token), &'static str> {
-    let mut words = line.split_whitespace().take_while(|word| !word.starts_with('#'));
-    let name = words.next().ok_or("a name is missing")?;
-    let digest = words.next().and_then(|word| word.strip_prefix("sha256:"));
+fn parse_line(line: &str) -> Result<(String, ClientToken), &'static str> {
+    let mut fields = line.split_whitespace().take_while(|field| !field.starts_with('#'));
+    let name = fields.next().ok_or("missing token name")?;
+    let digest = fields.next().and_then(|field| field.strip_prefix("sha256:"));
     let digest = digest.filter(|digest| digest.len() == 64 && digest.bytes().all(|b| b.is_ascii_hexdigit()));
-    let digest = digest.ok_or("after the name stands sha256: and the 64 digits of the token's SHA-256")?;
-    let access = match words.next() {
+    let digest = digest.ok_or("expected sha256: and the 64 hex digits of the token's SHA-256 after the name")?;
+    let access = match fields.next() {
         Some("read") => Access::Read,
         Some("write") => Access::Write,
-        _ => return Err("after the digest stands read or write"),
+        _ => return Err("expected read or write after the digest"),
     };
-    let patterns: Vec<_> = words.map(ToOwned::to_owned).collect();
+    let patterns: Vec<_> = fields.map(ToOwned::to_owned).collect();
     if patterns.is_empty() {
-        return Err("patterns of repositories are missing; ** is all of them");
+        return Err("missing repository patterns; use ** to match all");
     }
-    Ok((digest.to_ascii_lowercase(), Token { name: name.to_owned(), access, patterns }))
+    Ok((digest.to_ascii_lowercase(), ClientToken { name: name.to_owned(), access, patterns }))
 }
 
-/// `*`: anything but a slash; `**`: anything. Linear in the name for each star, so no pattern is a trap.
+/// Matches a glob in which `*` excludes slashes and `**` does not. Each star costs time linear in
+/// the name, so no pattern backtracks.
 fn matches(pattern: &[u8], name: &[u8]) -> bool {
     let mut reached = vec![false; name.len() + 1];
     if let Some(first) = reached.first_mut() {
         *first = true;
     }
     let mut rest = pattern;
-    while let Some((&one, after)) = rest.split_first() {
-        let deep = one == b'*' && after.first() == Some(&b'*');
-        rest = if deep { after.get(1..).unwrap_or_default() } else { after };
+    while let Some((&pattern_byte, after)) = rest.split_first() {
+        let double_star = pattern_byte == b'*' && after.first() == Some(&b'*');
+        rest = if double_star { after.get(1..).unwrap_or_default() } else { after };
         let mut next = vec![false; name.len() + 1];
-        for at in 0..=name.len() {
-            let passed = at > 0 && {
-                let byte = name[at - 1];
-                if one == b'*' {
-                    next[at - 1] && (deep || byte != b'/')
+        for index in 0..=name.len() {
+            let passed = index > 0 && {
+                let byte = name[index - 1];
+                if pattern_byte == b'*' {
+                    next[index - 1] && (double_star || byte != b'/')
                 } else {
-                    reached[at - 1] && byte == one
+                    reached[index - 1] && byte == pattern_byte
                 }
             };
-            next[at] = passed || (one == b'*' && reached[at]);
+            next[index] = passed || (pattern_byte == b'*' && reached[index]);
         }
         reached = next;
     }
@@ -200,12 +203,12 @@ mod tests {
     use super::*;
     use proptest::prelude::*;
 
-    fn fits(pattern: &str, name: &str) -> bool {
+    fn is_match(pattern: &str, name: &str) -> bool {
         matches(pattern.as_bytes(), name.as_bytes())
     }
 
     #[test]
-    fn patterns_stay_within_a_part_unless_they_are_two_stars() {
+    fn single_star_stays_within_path_component() {
         for (pattern, name) in [
             ("**", "a/b/c"),
             ("*", "a"),
@@ -214,7 +217,7 @@ mod tests {
             ("a*c", "abc"),
             ("a", "a"),
         ] {
-            assert!(fits(pattern, name), "{pattern} {name}");
+            assert!(is_match(pattern, name), "{pattern} {name}");
         }
         for (pattern, name) in [
             ("*", "a/b"),
@@ -224,28 +227,28 @@ mod tests {
             ("", "a"),
             ("a*", "ba"),
         ] {
-            assert!(!fits(pattern, name), "{pattern} {name}");
+            assert!(!is_match(pattern, name), "{pattern} {name}");
         }
     }
 
     #[test]
-    fn a_wrong_line_is_named_and_what_was_read_before_holds() {
+    fn invalid_line_is_reported_and_previous_tokens_remain() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = |secret: &str| format!("ci sha256:{} read **\n", digest(secret));
         std::fs::write(file.path(), line("one")).unwrap();
         let tokens = TokenFile::open(file.path()).unwrap();
         std::fs::write(file.path(), format!("{}\nci nonsense\n", line("two"))).unwrap();
-        tokens.look();
+        tokens.poll();
         assert!(tokens.find("one").is_some() && tokens.find("two").is_none());
         let error = TokenFile::open(file.path()).unwrap_err().to_string();
-        assert!(error.contains(":3: after the name stands sha256:"), "{error}");
+        assert!(error.contains(":3: expected sha256:"), "{error}");
         std::fs::write(file.path(), format!("# nobody else\n{}", line("two"))).unwrap();
-        tokens.look();
+        tokens.poll();
         assert!(tokens.find("one").is_none() && tokens.find("two").is_some());
     }
 
     #[test]
-    fn a_file_that_could_not_be_read_is_read_once_it_can_be_though_it_looks_the_same() {
+    fn retries_unreadable_file_with_same_fingerprint() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = |secret: &str| format!("ci sha256:{} read **\n", digest(secret));
         std::fs::write(file.path(), line("one")).unwrap();
@@ -254,16 +257,16 @@ mod tests {
         let write = |text: &[u8]| {
             std::fs::write(file.path(), text).unwrap();
             file.as_file().set_modified(written).unwrap();
-            tokens.look();
+            tokens.poll();
         };
         write(&vec![0xff; line("one").len()]);
-        assert!(tokens.find("one").is_some(), "what was read before holds");
+        assert!(tokens.find("one").is_some(), "the previous tokens must remain in effect");
         write(line("two").as_bytes());
         assert!(tokens.find("one").is_none() && tokens.find("two").is_some());
     }
 
     #[test]
-    fn a_comment_gives_no_right_and_a_token_has_one_line() {
+    fn ignores_comments_and_rejects_duplicate_tokens() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let line = format!("ci sha256:{} write team/a  # was **\n", digest("one"));
         std::fs::write(file.path(), &line).unwrap();
@@ -271,20 +274,20 @@ mod tests {
         assert!(token.covers("team/a") && !token.covers("team/b"));
         std::fs::write(file.path(), line.repeat(2)).unwrap();
         let error = TokenFile::open(file.path()).unwrap_err().to_string();
-        assert!(error.contains(":2: a line above has this digest"), "{error}");
+        assert!(error.contains(":2: duplicate digest"), "{error}");
     }
 
     #[test]
-    fn digests_are_those_of_sha256sum() {
+    fn digest_matches_sha256sum() {
         assert_eq!(digest("abc"), "ba7816bf8f01cfea414140de5dae2223b00361a396177a9cb410ff61f20015ad");
     }
 
     proptest! {
         #[test]
-        fn a_name_fits_itself_and_two_stars_fit_everything(name in "[a-c/]{0,12}", extra in "[a-c/]{0,4}") {
-            prop_assert!(fits(&name, &name) && fits("**", &name));
+        fn name_matches_itself_and_double_star(name in "[a-c/]{0,12}", extra in "[a-c/]{0,4}") {
+            prop_assert!(is_match(&name, &name) && is_match("**", &name));
             let suffixed = format!("{name}{extra}");
-            prop_assert_eq!(fits(&format!("{name}*"), &suffixed), !extra.contains('/'));
+            prop_assert_eq!(is_match(&format!("{name}*"), &suffixed), !extra.contains('/'));
         }
     }
 }

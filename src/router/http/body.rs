@@ -1,9 +1,11 @@
-//! The body of a read: what was held back, then what follows, block by block, counted to its end.
+//! The response body of a read: the buffered start followed by the streamed remainder, with
+//! metrics.
 //!
-//! A stream that breaks ends the connection instead of the body: git then says that the other end hung up.
+//! If the stream fails, the connection is aborted instead of ending the body, so git reports that
+//! the remote end hung up.
 
 use crate::model::wire::read::FailureKind;
-use crate::router::reads::{Begun, Remainder, ResponseStream};
+use crate::router::reads::{StartedRead, Remainder, ResponseStream};
 use crate::telemetry::metrics::router::RouterMetrics;
 use axum::body::Body;
 use bytes::Bytes;
@@ -12,31 +14,32 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 
-/// Time for git's error message to reach the client before the connection is aborted, which discards unsent data.
+/// Time for git's error message to reach the client before the connection is aborted, which
+/// discards unsent data.
 const ABORT_DELAY: Duration = Duration::from_millis(200);
 
-/// A read that is counted once, and holds its place among those that run.
+/// Holds a read's concurrency permit and records its outcome exactly once.
 #[derive(Debug)]
-pub struct Counted {
+pub struct ReadGuard {
     metrics: Arc<RouterMetrics>,
     ended: bool,
     _permit: OwnedSemaphorePermit,
 }
 
-impl Counted {
-    /// It runs.
+impl ReadGuard {
+    /// Counts the read as running.
     #[must_use]
     pub fn new(metrics: Arc<RouterMetrics>, permit: OwnedSemaphorePermit) -> Self {
         metrics.running(1);
         Self { metrics, ended: false, _permit: permit }
     }
 
-    /// It ended like this.
+    /// Records the outcome and ends the read.
     pub fn end(mut self, outcome: &'static str) {
-        self.note(outcome);
+        self.record(outcome);
     }
 
-    fn note(&mut self, outcome: &'static str) {
+    fn record(&mut self, outcome: &'static str) {
         if !self.ended {
             self.ended = true;
             self.metrics.read(outcome);
@@ -44,58 +47,58 @@ impl Counted {
     }
 }
 
-impl Drop for Counted {
+impl Drop for ReadGuard {
     fn drop(&mut self) {
-        // Whoever reads it went away, or it would have been ended.
-        self.note("abandoned");
+        // If no outcome was recorded, the client disconnected.
+        self.record("abandoned");
         self.metrics.running(-1);
     }
 }
 
-/// The body of a read that began.
-pub fn of(begun: Begun, mut counted: Counted) -> Body {
-    let Begun { head, rest, .. } = begun;
+/// Builds the response body of a started read.
+pub fn response_body(started: StartedRead, mut guard: ReadGuard) -> Body {
+    let StartedRead { head, rest, .. } = started;
     let outcome = match rest {
         Remainder::Complete => "served",
         Remainder::Failed(FailureKind::Transfer | FailureKind::Interrupted) => "broken",
         Remainder::Failed(_) => "refused",
         Remainder::Streaming(rest) => {
-            let passing = Passing { head: head.into_iter(), rest: Some(rest), counted };
-            return Body::from_stream(futures::stream::unfold(passing, Passing::next));
+            let streaming = StreamingBody { head: head.into_iter(), rest: Some(rest), guard };
+            return Body::from_stream(futures::stream::unfold(streaming, StreamingBody::next));
         }
     };
-    let whole: Vec<u8> = head.concat();
-    counted.metrics.bytes(whole.len());
-    counted.note(outcome);
-    Body::from(whole)
+    let buffered: Vec<u8> = head.concat();
+    guard.metrics.bytes(buffered.len());
+    guard.record(outcome);
+    Body::from(buffered)
 }
 
-struct Passing {
+struct StreamingBody {
     head: std::vec::IntoIter<Bytes>,
     rest: Option<Box<ResponseStream>>,
-    counted: Counted,
+    guard: ReadGuard,
 }
 
-impl Passing {
+impl StreamingBody {
     async fn next(mut self) -> Option<(io::Result<Bytes>, Self)> {
         if let Some(block) = self.head.next() {
-            self.counted.metrics.bytes(block.len());
+            self.guard.metrics.bytes(block.len());
             return Some((Ok(block), self));
         }
         let mut rest = self.rest.take()?;
         match rest.next_block().await {
             Ok(Some(block)) => {
-                self.counted.metrics.bytes(block.len());
+                self.guard.metrics.bytes(block.len());
                 self.rest = Some(rest);
                 Some((Ok(block), self))
             }
             Ok(None) => {
-                self.counted.note("served");
+                self.guard.record("served");
                 None
             }
             Err(error) => {
                 tracing::warn!(%error, "read failed after the response started");
-                self.counted.note("broken");
+                self.guard.record("broken");
                 tokio::time::sleep(ABORT_DELAY).await;
                 Some((Err(error), self))
             }

@@ -1,119 +1,121 @@
-//! What a client is shown before it pushes: the references of one copy, and what may be asked for.
+//! The `git-receive-pack` advertisement: one replica's refs and the server's capabilities.
 //!
-//! Only what SQL holds definitive is shown. There is no `.have`: copies share no objects with others.
+//! Only refs that match the authoritative checksum are advertised. There are no `.have` lines,
+//! because repositories do not share objects.
 
 use super::pktline::{encode, flush};
-use super::view::View;
-use super::{AWAY, Answer, Pushing, line};
+use super::snapshot::PushSnapshot;
+use super::{DATABASE_DOWN_MESSAGE, PushResponse, PushCoordinator, write_queue};
 use crate::database::pushes;
-use crate::model::checksum::Target;
+use crate::model::checksum::RefTarget;
 use crate::model::fleet::ObjectFormat;
 use crate::model::hidden_refs::HiddenRefs;
 use crate::model::id::RepositoryId;
-use crate::model::push::Listing;
+use crate::model::push::RefListing;
 use crate::model::wire::push::RefName;
 use bytes::BytesMut;
 use std::collections::BTreeMap;
 use std::time::Duration;
 use tokio::time::Instant;
 
-const TYPE: &str = "application/x-git-receive-pack-advertisement";
+const CONTENT_TYPE: &str = "application/x-git-receive-pack-advertisement";
 
-/// How long copies may show other references than SQL's while no push is open: one has just ended.
-const SOON: Duration = Duration::from_secs(2);
-/// Between two looks at the copies.
-const AGAIN: Duration = Duration::from_millis(100);
+/// How long replicas may disagree with the database while no push is open, as happens just after
+/// one ends.
+const MISMATCH_GRACE: Duration = Duration::from_secs(2);
+/// Interval between attempts to list refs.
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Nobody's push can tell which of them is to go on.
-const LOST: &str = "the copies of this repository have committed more than the database knows: nobody can push until an \
-    operator has decided which one to go on from (HISTORY_LOST)";
+/// Error for a database that is behind the replicas. A push cannot resolve this.
+const DATABASE_BEHIND_MESSAGE: &str = "the replicas of this repository are ahead of the database: pushes are blocked until an operator chooses the replica to adopt (HISTORY_LOST)";
 
-/// Answers `info/refs?service=git-receive-pack`. `version`: what the client's `Git-Protocol` asks for. Version 2 has no
-/// pushes: git then speaks version 0.
+/// Serves `info/refs?service=git-receive-pack`. `version` comes from `Git-Protocol`; version 2 has
+/// no push, so git uses version 0.
 ///
-/// Copies may have a push that SQL does not know yet. It is waited for as in the line of pushes, and settled where its
-/// router is gone: nobody could push before that.
-pub async fn advertise(pushing: &Pushing, repository: RepositoryId, version: u8) -> Answer {
-    let answer = show(pushing, repository, version).await;
-    if answer.status == 503 {
-        pushing.metrics.turned_away("unavailable");
+/// Replicas may have a push that the database has not yet recorded. This waits for it as the write
+/// queue does, and recovers it if its router is gone, since no push could proceed before that.
+pub async fn advertise(coordinator: &PushCoordinator, repository: RepositoryId, version: u8) -> PushResponse {
+    let response = build_advertisement(coordinator, repository, version).await;
+    if response.status == 503 {
+        coordinator.metrics.rejected_early("unavailable");
     }
-    answer
+    response
 }
 
-async fn show(pushing: &Pushing, repository: RepositoryId, version: u8) -> Answer {
-    if let Some(why) = pushing.without_writes() {
-        return Answer::sentence(503, why);
+async fn build_advertisement(coordinator: &PushCoordinator, repository: RepositoryId, version: u8) -> PushResponse {
+    if let Some(reason) = coordinator.database_unavailable() {
+        return PushResponse::plain_text(503, reason);
     }
-    let (mut began, mut is_first) = (Instant::now(), true);
+    let (mut started, mut is_first) = (Instant::now(), true);
     loop {
-        let view = match View::read(pushing, repository).await {
+        let view = match PushSnapshot::read(coordinator, repository).await {
             Ok(Some(view)) => view,
-            Ok(None) => return Answer::sentence(404, "there is no such repository"),
+            Ok(None) => return PushResponse::plain_text(404, "repository not found"),
             Err(error) => {
-                tracing::warn!(error = &error as &dyn std::error::Error, "a push could not be routed");
-                return Answer::sentence(503, AWAY);
+                tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+                return PushResponse::plain_text(503, DATABASE_DOWN_MESSAGE);
             }
         };
-        // It would be refused when it has been sent.
-        if let Some(why) = view.too_few() {
-            pushing.metrics.quorum_missed();
-            let lost = is_lost(pushing, repository).await;
-            return Answer::sentence(503, if lost { LOST } else { &why });
+        // Fail now, because the push would be rejected after the upload.
+        if let Some(reason) = view.quorum_error() {
+            coordinator.metrics.quorum_missed();
+            let database_behind = is_database_behind(coordinator, repository).await;
+            return PushResponse::plain_text(503, if database_behind { DATABASE_BEHIND_MESSAGE } else { &reason });
         }
-        if let Some(shown) = view.references(pushing).await {
-            return Answer::whole(
+        if let Some(advertised) = view.authoritative_refs(coordinator).await {
+            return PushResponse::complete(
                 200,
-                TYPE,
-                body(&shown.listing, view.repository.object_format, version, &pushing.settings.hidden_refs)
+                CONTENT_TYPE,
+                body(&advertised.listing, view.repository.object_format, version, &coordinator.settings.hidden_refs)
                     .freeze(),
             );
         }
-        if std::mem::take(&mut is_first) && is_lost(pushing, repository).await {
-            return Answer::sentence(503, LOST);
+        if std::mem::take(&mut is_first) && is_database_behind(coordinator, repository).await {
+            return PushResponse::plain_text(503, DATABASE_BEHIND_MESSAGE);
         }
-        let (ahead, settling) = line::ahead(pushing, repository).await.unwrap_or_default().unzip();
-        let patience = if ahead.is_some() { pushing.settings.line } else { SOON };
-        began += settling.unwrap_or_default();
-        if began.elapsed() >= patience {
-            return Answer::sentence(503, &not_shown(ahead, began.elapsed()));
+        let (ahead, recovery_time) = write_queue::pending_push(coordinator, repository).await.unwrap_or_default().unzip();
+        let timeout = if ahead.is_some() { coordinator.settings.queue_timeout } else { MISMATCH_GRACE };
+        started += recovery_time.unwrap_or_default();
+        if started.elapsed() >= timeout {
+            return PushResponse::plain_text(503, &timeout_message(ahead, started.elapsed()));
         }
-        tokio::time::sleep(pushing.chance.around(AGAIN)).await;
+        tokio::time::sleep(coordinator.rng.jitter(POLL_INTERVAL)).await;
     }
 }
 
-fn not_shown(ahead: Option<String>, waited: Duration) -> String {
+fn timeout_message(ahead: Option<String>, waited: Duration) -> String {
     ahead.map_or_else(
-        || "no copy of this repository shows the references that it ought to have now".to_owned(),
+        || "no reachable replica of this repository has the authoritative refs".to_owned(),
         |ahead| format!("waited {} s for {ahead}: try again", waited.as_secs()),
     )
 }
 
-/// The same of a repository that is not there yet and that the push will make: an empty one.
+/// Advertises an empty repository, for a push that will create it.
 #[must_use]
-pub fn advertise_nothing(version: u8) -> Answer {
-    let nothing = Listing { head: Target::Symbolic(String::new()), references: BTreeMap::new() };
-    Answer::whole(200, TYPE, body(&nothing, ObjectFormat::Sha1, version, &HiddenRefs::default()).freeze())
+pub fn advertise_empty(version: u8) -> PushResponse {
+    let empty = RefListing { head: RefTarget::Symbolic(String::new()), refs: BTreeMap::new() };
+    PushResponse::complete(200, CONTENT_TYPE, body(&empty, ObjectFormat::Sha1, version, &HiddenRefs::default()).freeze())
 }
 
-/// Whether waiting cannot help: nobody pushes, the database went back. Not known is no.
-async fn is_lost(pushing: &Pushing, repository: RepositoryId) -> bool {
-    pushes::is_history_lost(&pushing.database, repository).await.unwrap_or(false)
+/// Returns whether the database is behind the replicas, so that waiting is pointless. Errors count
+/// as `false`.
+async fn is_database_behind(coordinator: &PushCoordinator, repository: RepositoryId) -> bool {
+    pushes::is_database_behind(&coordinator.database, repository).await.unwrap_or(false)
 }
 
-fn body(listing: &Listing, format: ObjectFormat, version: u8, hidden_refs: &HiddenRefs) -> BytesMut {
+fn body(listing: &RefListing, format: ObjectFormat, version: u8, hidden_refs: &HiddenRefs) -> BytesMut {
     let mut text = BytesMut::new();
     encode(&mut text, b"# service=git-receive-pack\n");
     flush(&mut text);
     if version == 1 {
         encode(&mut text, b"version 1\n");
     }
-    let mut words = Some(capabilities(format));
+    let mut capability_list = Some(capabilities(format));
     for (name, oid) in visible(listing).filter(|(name, _)| !hidden_refs.hides(&name.0)) {
-        reference(&mut text, &oid, &name.0, words.take());
+        encode_ref(&mut text, &oid, &name.0, capability_list.take());
     }
-    if let Some(words) = words {
-        reference(&mut text, &"0".repeat(format.hex_len()), b"capabilities^{}", Some(words));
+    if let Some(capability_list) = capability_list {
+        encode_ref(&mut text, &"0".repeat(format.hex_len()), b"capabilities^{}", Some(capability_list));
     }
     flush(&mut text);
     text
@@ -127,35 +129,35 @@ fn capabilities(format: ObjectFormat) -> String {
     )
 }
 
-/// References with the objects that they come to; those that lead nowhere are not shown.
-fn visible(listing: &Listing) -> impl Iterator<Item = (&RefName, String)> {
-    listing.references.iter().filter_map(|(name, target)| match target {
-        Target::Object(oid) => Some((name, oid.clone())),
-        Target::Symbolic(_) => match listing.get(&listing.resolve(name)?) {
-            Some(Target::Object(oid)) => Some((name, oid.clone())),
+/// Returns refs with their resolved object IDs, omitting dangling symbolic refs.
+fn visible(listing: &RefListing) -> impl Iterator<Item = (&RefName, String)> {
+    listing.refs.iter().filter_map(|(name, target)| match target {
+        RefTarget::Object(oid) => Some((name, oid.clone())),
+        RefTarget::Symbolic(_) => match listing.get(&listing.resolve(name)?) {
+            Some(RefTarget::Object(oid)) => Some((name, oid.clone())),
             _ => None,
         },
     })
 }
 
-fn reference(to: &mut BytesMut, oid: &str, name: &[u8], words: Option<String>) {
+fn encode_ref(out: &mut BytesMut, oid: &str, name: &[u8], capability_list: Option<String>) {
     let mut line = BytesMut::from(oid.as_bytes());
     line.extend_from_slice(b" ");
     line.extend_from_slice(name);
-    if let Some(words) = words {
+    if let Some(capability_list) = capability_list {
         line.extend_from_slice(b"\0 ");
-        line.extend_from_slice(words.as_bytes());
+        line.extend_from_slice(capability_list.as_bytes());
     }
     line.extend_from_slice(b"\n");
-    encode(to, &line);
+    encode(out, &line);
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn listing(text: &str) -> Listing {
-        Listing::parse(text.as_bytes(), ObjectFormat::Sha1).unwrap()
+    fn listing(text: &str) -> RefListing {
+        RefListing::parse(text.as_bytes(), ObjectFormat::Sha1).unwrap()
     }
 
     fn oid(digit: &str) -> String {
@@ -163,29 +165,29 @@ mod tests {
     }
 
     #[test]
-    fn references_are_shown_with_what_they_come_to() {
+    fn advertises_resolved_refs() {
         let text = format!(
             "HEAD ref:refs/heads/main\n{} refs/heads/main\nref:refs/heads/main refs/heads/same\nref:refs/heads/gone refs/heads/x\n",
             oid("a")
         );
-        let shown = body(&listing(&text), ObjectFormat::Sha1, 0, &HiddenRefs::default());
-        let shown = String::from_utf8(shown.to_vec()).unwrap();
-        assert!(shown.starts_with("001f# service=git-receive-pack\n0000"), "{shown}");
-        assert!(shown.contains(&format!("{} refs/heads/main\0 report-status", oid("a"))), "{shown}");
-        assert!(shown.contains(&format!("{} refs/heads/same\n", oid("a"))), "{shown}");
+        let advertised = body(&listing(&text), ObjectFormat::Sha1, 0, &HiddenRefs::default());
+        let advertised = String::from_utf8(advertised.to_vec()).unwrap();
+        assert!(advertised.starts_with("001f# service=git-receive-pack\n0000"), "{advertised}");
+        assert!(advertised.contains(&format!("{} refs/heads/main\0 report-status", oid("a"))), "{advertised}");
+        assert!(advertised.contains(&format!("{} refs/heads/same\n", oid("a"))), "{advertised}");
         assert!(
-            !shown.contains("refs/heads/x") && !shown.contains("HEAD") && shown.ends_with("0000"),
-            "{shown}"
+            !advertised.contains("refs/heads/x") && !advertised.contains("HEAD") && advertised.ends_with("0000"),
+            "{advertised}"
         );
     }
 
     #[test]
-    fn an_empty_repository_shows_what_may_be_asked_for() {
-        let shown =
+    fn empty_repository_advertises_capabilities() {
+        let advertised =
             body(&listing("HEAD ref:refs/heads/main\n"), ObjectFormat::Sha1, 1, &HiddenRefs::default());
-        let shown = String::from_utf8(shown.to_vec()).unwrap();
-        assert!(shown.contains("000eversion 1\n"), "{shown}");
-        assert!(shown.contains(&format!("{} capabilities^{{}}\0 report-status", oid("0"))), "{shown}");
-        assert!(shown.contains("object-format=sha1"));
+        let advertised = String::from_utf8(advertised.to_vec()).unwrap();
+        assert!(advertised.contains("000eversion 1\n"), "{advertised}");
+        assert!(advertised.contains(&format!("{} capabilities^{{}}\0 report-status", oid("0"))), "{advertised}");
+        assert!(advertised.contains("object-format=sha1"));
     }
 }

@@ -1,19 +1,19 @@
-//! What a client asks of receive-pack: commands, capabilities, push options.
+//! Parses a `git-receive-pack` request: commands, capabilities and push options.
 //!
-//! Only grammar is judged here, and how much there is; whether a command stands is decided against
-//! the references. Signed pushes are not advertised and are rejected.
+//! Only syntax and size are checked here. Commands are validated against the refs later. Signed
+//! pushes are not advertised and are rejected.
 
-use super::pktline::{Incoming, Packet, PacketError};
-use crate::model::checksum::Target;
+use super::pktline::{PktLineReader, Packet, PacketError};
+use crate::model::checksum::RefTarget;
 use crate::model::fleet::ObjectFormat;
-use crate::model::wire::push::{Command, RefName};
+use crate::model::wire::push::{RefCommand, RefName};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 
-/// How much a client may ask for.
+/// Size limits of a push request.
 #[derive(Debug, Clone, Copy)]
-pub struct Bounds {
-    /// Commands in one push.
+pub struct RequestLimits {
+    /// Maximum number of commands.
     pub commands: usize,
     /// Total bytes of command and shallow lines.
     pub bytes: usize,
@@ -22,133 +22,135 @@ pub struct Bounds {
 /// Limit on the total size of a push's options, in bytes on the wire.
 const MAX_OPTION_BYTES: usize = 1 << 20;
 
-/// How the client wants to be told.
+/// The capabilities requested by the client.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-#[allow(clippy::struct_excessive_bools, reason = "each is a word that a client says or not")]
-pub struct Wishes {
-    /// It reads a report.
+#[allow(clippy::struct_excessive_bools, reason = "each field is an independent protocol capability")]
+pub struct Capabilities {
+    /// The client expects a status report.
     pub report: bool,
-    /// The report, and words for people, come in bands.
+    /// The report and messages use side-band channels.
     pub side_band: bool,
-    /// All references or none.
+    /// Update either all refs or none.
     pub atomic: bool,
-    /// Options follow the commands.
+    /// Push options follow the commands.
     pub(super) options: bool,
 }
 
-/// A push as the client asks for it. The pack follows in the body, unless nothing but deletions is asked for.
+/// A parsed push request. The pack follows in the body unless all commands are deletions.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct Asked {
-    /// In the client's order.
-    pub commands: Vec<Command>,
-    /// How it wants to be told.
-    pub wishes: Wishes,
-    /// Push options. Invalid UTF-8 is replaced with U+FFFD, because the pre-receive hook receives them as JSON.
+pub struct ReceivePackRequest {
+    /// The commands, in the client's order.
+    pub commands: Vec<RefCommand>,
+    /// The client's capabilities.
+    pub capabilities: Capabilities,
+    /// Push options. Invalid UTF-8 is replaced with U+FFFD, because the pre-receive hook receives
+    /// them as JSON.
     pub options: Vec<String>,
     /// Whether the client is a shallow clone.
     pub shallow: bool,
-    /// No client asks for it: HEAD and symbolic references may be changed.
+    /// The request comes from the server and may change `HEAD` and symbolic refs.
     pub by_server: bool,
 }
 
-impl Asked {
-    /// Whether objects come: a client that only deletes sends none.
+impl ReceivePackRequest {
+    /// Returns whether a pack follows. A client that only deletes refs sends none.
     #[must_use]
-    pub fn brings_objects(&self) -> bool {
+    pub fn has_pack(&self) -> bool {
         self.commands.iter().any(|command| command.new.is_some())
     }
 }
 
-/// What stood in the body.
+/// The result of parsing a request body.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub enum Heard {
-    /// A lone flush: the client tries whether it may talk at all before it sends much.
+pub enum ParsedRequest {
+    /// A lone flush packet, with which git probes for access before a large upload.
     Probe,
-    /// A push.
-    Push(Asked),
-    /// A push that is not taken, why, and how the client wants to be told.
-    Refused(Asked, String),
+    /// A valid push request.
+    Push(ReceivePackRequest),
+    /// A rejected request, with the capabilities needed to report the reason.
+    Rejected(ReceivePackRequest, String),
 }
 
-/// Why a request cannot be understood.
+/// Why a request could not be parsed.
 #[derive(Debug, thiserror::Error)]
 pub enum CommandsError {
-    /// It is not made of packets.
+    /// Invalid pkt-line framing.
     #[error(transparent)]
     Packets(#[from] PacketError),
-    /// A line that is no command.
+    /// A line is not a valid command.
     #[error("{0}")]
     Malformed(&'static str),
-    /// More than is taken.
+    /// The request exceeds a size limit.
     #[error("{0}")]
-    TooMuch(String),
+    TooLarge(String),
 }
 
-/// Reads all that precedes the pack.
+/// Parses everything before the pack.
 ///
 /// # Errors
-/// When it cannot be understood, or is too much.
-pub async fn read(body: &mut Incoming, format: ObjectFormat, bounds: Bounds) -> Result<Heard, CommandsError> {
-    read_by(body, Reading::new(Some(format), bounds)).await
+/// Fails if the request is malformed or too large.
+pub async fn read(body: &mut PktLineReader, format: ObjectFormat, limits: RequestLimits) -> Result<ParsedRequest, CommandsError> {
+    parse_with(body, RequestParser::new(Some(format), limits)).await
 }
 
-/// The same of a repository that nobody can look up now: in the format that its client speaks.
+/// Like [`read`], but infers the object format from the request. Used when the repository cannot be
+/// looked up.
 ///
 /// # Errors
-/// As [`read`].
-pub async fn read_any(body: &mut Incoming, bounds: Bounds) -> Result<Heard, CommandsError> {
-    read_by(body, Reading::new(None, bounds)).await
+/// Same as [`read`].
+pub async fn read_any_format(body: &mut PktLineReader, limits: RequestLimits) -> Result<ParsedRequest, CommandsError> {
+    parse_with(body, RequestParser::new(None, limits)).await
 }
 
-async fn read_by(body: &mut Incoming, mut reading: Reading) -> Result<Heard, CommandsError> {
-    match reading.all(body).await {
-        Ok(()) => Ok(reading.heard()),
-        // Git shows nobody what an HTTP error says: whoever reads a report gets one.
-        Err(CommandsError::TooMuch(why)) if reading.asked.wishes.report => {
-            Ok(Heard::Refused(reading.asked, why))
+async fn parse_with(body: &mut PktLineReader, mut parser: RequestParser) -> Result<ParsedRequest, CommandsError> {
+    match parser.parse_all(body).await {
+        Ok(()) => Ok(parser.finish()),
+        // Git does not show the body of an HTTP error, so use a status report if possible.
+        Err(CommandsError::TooLarge(reason)) if parser.request.capabilities.report => {
+            Ok(ParsedRequest::Rejected(parser.request, reason))
         }
         Err(error) => Err(error),
     }
 }
 
-/// The next line; none: a flush. A body may end only after one.
-async fn line(body: &mut Incoming) -> Result<Option<Bytes>, CommandsError> {
+/// Returns the next line, or `None` for a flush. The body must not end before a flush.
+async fn line(body: &mut PktLineReader) -> Result<Option<Bytes>, CommandsError> {
     match body.packet().await? {
         Some(Packet::Data(line)) => Ok(Some(line)),
         Some(Packet::Flush) => Ok(None),
-        None => Err(CommandsError::Packets(PacketError::Cut)),
+        None => Err(CommandsError::Packets(PacketError::Truncated)),
     }
 }
 
-struct Reading {
-    /// None: as the first line has it.
+struct RequestParser {
+    /// `None` infers the format from the first command.
     format: Option<ObjectFormat>,
-    bounds: Bounds,
+    limits: RequestLimits,
     bytes: usize,
     option_bytes: usize,
     first: bool,
-    refused: Option<String>,
-    asked: Asked,
+    rejection: Option<String>,
+    request: ReceivePackRequest,
 }
 
-impl Reading {
-    fn new(format: Option<ObjectFormat>, bounds: Bounds) -> Self {
+impl RequestParser {
+    fn new(format: Option<ObjectFormat>, limits: RequestLimits) -> Self {
         Self {
             format,
-            bounds,
+            limits,
             bytes: 0,
             option_bytes: 0,
             first: true,
-            refused: None,
-            asked: Asked::default(),
+            rejection: None,
+            request: ReceivePackRequest::default(),
         }
     }
 
-    async fn all(&mut self, body: &mut Incoming) -> Result<(), CommandsError> {
+    async fn parse_all(&mut self, body: &mut PktLineReader) -> Result<(), CommandsError> {
         while let Some(text) = line(body).await? {
             self.line(&text)?;
         }
-        if self.asked.wishes.options {
+        if self.request.capabilities.options {
             while let Some(text) = line(body).await? {
                 self.option(&text)?;
             }
@@ -160,114 +162,115 @@ impl Reading {
         self.count(line)?;
         let line = line.strip_suffix(b"\n").unwrap_or(line);
         if let Some(oid) = line.strip_prefix(b"shallow ") {
-            if ![40, 64].contains(&oid.len()) || object(oid).is_none() {
+            if ![40, 64].contains(&oid.len()) || parse_object_id(oid).is_none() {
                 return Err(CommandsError::Malformed("invalid object ID in a shallow line"));
             }
-            // The boundary is not forwarded, so replicas check the full history and never become shallow.
-            self.asked.shallow = true;
+            // The boundary is not forwarded, so replicas check the full history and never become
+            // shallow.
+            self.request.shallow = true;
             return Ok(());
         }
-        let (line, words) = match line.iter().position(|byte| *byte == 0) {
+        let (line, capability_list) = match line.iter().position(|byte| *byte == 0) {
             Some(at) if self.first => (&line[..at], Some(&line[at + 1..])),
-            Some(_) => return Err(CommandsError::Malformed("a command holds a NUL")),
+            Some(_) => return Err(CommandsError::Malformed("a command contains a NUL byte")),
             None => (line, None),
         };
-        let format = *self.format.get_or_insert_with(|| spoken(line));
+        let format = *self.format.get_or_insert_with(|| infer_format(line));
         if std::mem::take(&mut self.first) {
-            self.capabilities(words.unwrap_or_default(), format);
+            self.parse_capabilities(capability_list.unwrap_or_default(), format);
         }
-        if line == b"push-cert" || self.certificate() {
-            self.refuse("signed pushes are not taken here");
+        if line == b"push-cert" || self.in_certificate() {
+            self.reject("signed pushes are not supported");
             return Ok(());
         }
-        if self.asked.commands.len() >= self.bounds.commands {
-            return Err(CommandsError::TooMuch(format!(
-                "a push changes at most {} references",
-                self.bounds.commands
+        if self.request.commands.len() >= self.limits.commands {
+            return Err(CommandsError::TooLarge(format!(
+                "a push may update at most {} refs",
+                self.limits.commands
             )));
         }
-        self.asked.commands.push(command(line, format)?);
+        self.request.commands.push(command(line, format)?);
         Ok(())
     }
 
-    /// What follows the beginning of a certificate is its text.
-    fn certificate(&self) -> bool {
-        self.refused.as_deref().is_some_and(|why| why.starts_with("signed"))
+    /// Returns whether a push certificate has started, so that the remaining lines are its text.
+    fn in_certificate(&self) -> bool {
+        self.rejection.as_deref().is_some_and(|reason| reason.starts_with("signed"))
     }
 
     fn option(&mut self, line: &[u8]) -> Result<(), CommandsError> {
         // Counting the length prefix also limits the number of empty options.
         self.option_bytes += line.len() + 4;
         if self.option_bytes > MAX_OPTION_BYTES {
-            return Err(CommandsError::TooMuch(format!("push options exceed {MAX_OPTION_BYTES} bytes")));
+            return Err(CommandsError::TooLarge(format!("push options exceed {MAX_OPTION_BYTES} bytes")));
         }
         let line = line.strip_suffix(b"\n").unwrap_or(line);
-        self.asked.options.push(String::from_utf8_lossy(line).into_owned());
+        self.request.options.push(String::from_utf8_lossy(line).into_owned());
         Ok(())
     }
 
     fn count(&mut self, line: &[u8]) -> Result<(), CommandsError> {
         self.bytes += line.len();
-        if self.bytes <= self.bounds.bytes {
+        if self.bytes <= self.limits.bytes {
             return Ok(());
         }
-        Err(CommandsError::TooMuch(format!(
-            "the commands of a push have at most {} bytes",
-            self.bounds.bytes
+        Err(CommandsError::TooLarge(format!(
+            "the commands of a push may not exceed {} bytes",
+            self.limits.bytes
         )))
     }
 
-    fn capabilities(&mut self, words: &[u8], ours: ObjectFormat) {
-        let words = String::from_utf8_lossy(words);
-        let words: BTreeSet<&str> = words.split_ascii_whitespace().collect();
-        self.asked.wishes = Wishes {
-            report: words.contains("report-status") || words.contains("report-status-v2"),
-            side_band: words.contains("side-band-64k"),
-            atomic: words.contains("atomic"),
-            options: words.contains("push-options"),
+    fn parse_capabilities(&mut self, capability_list: &[u8], expected: ObjectFormat) {
+        let capability_list = String::from_utf8_lossy(capability_list);
+        let capability_list: BTreeSet<&str> = capability_list.split_ascii_whitespace().collect();
+        self.request.capabilities = Capabilities {
+            report: capability_list.contains("report-status") || capability_list.contains("report-status-v2"),
+            side_band: capability_list.contains("side-band-64k"),
+            atomic: capability_list.contains("atomic"),
+            options: capability_list.contains("push-options"),
         };
-        let format = words.iter().find_map(|word| word.strip_prefix("object-format="));
-        if let Some(other) = format.filter(|format| *format != ours.as_str()) {
-            self.refuse(&format!("this repository's object format is {ours}, not {other}"));
+        let format = capability_list.iter().find_map(|keyword| keyword.strip_prefix("object-format="));
+        if let Some(other) = format.filter(|format| *format != expected.as_str()) {
+            self.reject(&format!("this repository's object format is {expected}, not {other}"));
         }
     }
 
-    fn refuse(&mut self, why: &str) {
-        self.refused.get_or_insert_with(|| why.to_owned());
+    fn reject(&mut self, reason: &str) {
+        self.rejection.get_or_insert_with(|| reason.to_owned());
     }
 
-    fn heard(self) -> Heard {
-        match self.refused {
-            Some(why) => Heard::Refused(self.asked, why),
-            None if self.first => Heard::Probe,
-            None => Heard::Push(self.asked),
+    fn finish(self) -> ParsedRequest {
+        match self.rejection {
+            Some(reason) => ParsedRequest::Rejected(self.request, reason),
+            None if self.first => ParsedRequest::Probe,
+            None => ParsedRequest::Push(self.request),
         }
     }
 }
 
-/// The format of a line's first object.
-fn spoken(line: &[u8]) -> ObjectFormat {
+/// Infers the object format from the length of a line's first object ID.
+fn infer_format(line: &[u8]) -> ObjectFormat {
     let is_long = line.get(ObjectFormat::Sha256.hex_len()) == Some(&b' ');
     if is_long { ObjectFormat::Sha256 } else { ObjectFormat::Sha1 }
 }
 
-/// `<old> <new> <name>`
-fn command(line: &[u8], format: ObjectFormat) -> Result<Command, CommandsError> {
-    let bad = CommandsError::Malformed("a line is not `old new name`");
+/// Parses `<old> <new> <name>`.
+fn command(line: &[u8], format: ObjectFormat) -> Result<RefCommand, CommandsError> {
+    let malformed = CommandsError::Malformed("invalid command; expected `old new name`");
     let length = format.hex_len();
     let spaced = line.get(length) == Some(&b' ') && line.get(2 * length + 1) == Some(&b' ');
     if !spaced || line.len() == 2 * length + 2 {
-        return Err(bad);
+        return Err(malformed);
     }
-    let (Some(old), Some(new)) = (object(&line[..length]), object(&line[length + 1..=2 * length])) else {
-        return Err(bad);
+    let (Some(old), Some(new)) = (parse_object_id(&line[..length]), parse_object_id(&line[length + 1..=2 * length])) else {
+        return Err(malformed);
     };
-    Ok(Command { name: RefName(line[2 * length + 2..].to_vec()), old, new })
+    Ok(RefCommand { name: RefName(line[2 * length + 2..].to_vec()), old, new })
 }
 
-/// An object's name; the inner none: zeros, which stand for nothing.
-#[allow(clippy::option_option, reason = "not readable, nothing, and something are three things")]
-fn object(digits: &[u8]) -> Option<Option<Target>> {
+/// Parses an object ID. Returns `None` if it is invalid and `Some(None)` for the null ID.
+#[allow(clippy::option_option, reason = "invalid, null and valid IDs are three distinct cases")]
+fn parse_object_id(digits: &[u8]) -> Option<Option<RefTarget>> {
     let hex = |byte: &u8| byte.is_ascii_digit() || (b'a'..=b'f').contains(byte);
     if !digits.iter().all(hex) {
         return None;
@@ -275,7 +278,7 @@ fn object(digits: &[u8]) -> Option<Option<Target>> {
     if digits.iter().all(|digit| *digit == b'0') {
         return Some(None);
     }
-    String::from_utf8(digits.to_vec()).ok().map(|name| Some(Target::Object(name)))
+    String::from_utf8(digits.to_vec()).ok().map(|name| Some(RefTarget::Object(name)))
 }
 
 #[cfg(test)]
@@ -286,14 +289,14 @@ mod tests {
     use futures::StreamExt as _;
     use proptest::prelude::*;
 
-    const BOUNDS: Bounds = Bounds { commands: 3, bytes: 2_000 };
-    const NONE: &str = "0000000000000000000000000000000000000000";
+    const LIMITS: RequestLimits = RequestLimits { commands: 3, bytes: 2_000 };
+    const NULL_OID: &str = "0000000000000000000000000000000000000000";
 
     fn oid(digit: char) -> String {
         std::iter::repeat_n(digit, 40).collect()
     }
 
-    async fn heard(lists: &[&[String]]) -> Result<Heard, CommandsError> {
+    async fn parse(lists: &[&[String]]) -> Result<ParsedRequest, CommandsError> {
         let mut text = BytesMut::new();
         for list in lists {
             list.iter().for_each(|line| encode(&mut text, line.as_bytes()));
@@ -301,49 +304,49 @@ mod tests {
         }
         text.extend_from_slice(b"PACK");
         let stream = futures::stream::iter([Ok(text.freeze())]).boxed();
-        read(&mut Incoming::new(stream), ObjectFormat::Sha1, BOUNDS).await
+        read(&mut PktLineReader::new(stream), ObjectFormat::Sha1, LIMITS).await
     }
 
     #[tokio::test]
-    async fn commands_capabilities_and_options_are_read() {
+    async fn parses_commands_capabilities_and_options() {
         let first = format!(
-            "{NONE} {} refs/heads/a\0 report-status-v2 side-band-64k atomic push-options object-format=sha1 agent=git/2",
+            "{NULL_OID} {} refs/heads/a\0 report-status-v2 side-band-64k atomic push-options object-format=sha1 agent=git/2",
             oid('a')
         );
-        let second = format!("{} {NONE} refs/heads/b\n", oid('b'));
+        let second = format!("{} {NULL_OID} refs/heads/b\n", oid('b'));
         let options = ["ci.skip".to_owned(), "x=ü\n".to_owned()];
-        let Heard::Push(asked) = heard(&[&[first, second], &options]).await.unwrap() else { panic!() };
-        let [one, two] = asked.commands.as_slice() else { panic!() };
+        let ParsedRequest::Push(request) = parse(&[&[first, second], &options]).await.unwrap() else { panic!() };
+        let [one, two] = request.commands.as_slice() else { panic!() };
         assert_eq!((one.name.0.as_slice(), &one.old), (&b"refs/heads/a"[..], &None));
-        assert_eq!(one.new, Some(Target::Object(oid('a'))));
+        assert_eq!(one.new, Some(RefTarget::Object(oid('a'))));
         assert_eq!((two.name.0.as_slice(), &two.new), (&b"refs/heads/b"[..], &None));
-        let wishes = asked.wishes;
-        assert!(wishes.report && wishes.side_band && wishes.atomic);
-        assert_eq!(asked.options, ["ci.skip", "x=ü"]);
-        assert!(asked.brings_objects());
+        let capabilities = request.capabilities;
+        assert!(capabilities.report && capabilities.side_band && capabilities.atomic);
+        assert_eq!(request.options, ["ci.skip", "x=ü"]);
+        assert!(request.has_pack());
     }
 
     #[tokio::test]
     async fn a_lone_flush_is_a_probe() {
-        assert_eq!(heard(&[&[]]).await.unwrap(), Heard::Probe);
+        assert_eq!(parse(&[&[]]).await.unwrap(), ParsedRequest::Probe);
     }
 
     #[tokio::test]
     async fn shallow_lines_may_precede_commands() {
-        let command = format!("{NONE} {} refs/heads/a\0report-status", oid('a'));
+        let command = format!("{NULL_OID} {} refs/heads/a\0report-status", oid('a'));
         let lines = [format!("shallow {}\n", oid('c')), command];
-        let Heard::Push(request) = heard(&[&lines]).await.unwrap() else { panic!("rejected") };
-        assert!(request.shallow && request.wishes.report && request.commands.len() == 1);
-        assert_eq!(heard(&[&lines[..1]]).await.unwrap(), Heard::Probe, "an up-to-date shallow clone");
-        assert!(heard(&[&["shallow x".to_owned()]]).await.is_err());
+        let ParsedRequest::Push(request) = parse(&[&lines]).await.unwrap() else { panic!("rejected") };
+        assert!(request.shallow && request.capabilities.report && request.commands.len() == 1);
+        assert_eq!(parse(&[&lines[..1]]).await.unwrap(), ParsedRequest::Probe, "an up-to-date shallow clone");
+        assert!(parse(&[&["shallow x".to_owned()]]).await.is_err());
     }
 
     #[test]
     fn push_options_are_limited_only_by_total_size() {
-        let mut parser = Reading::new(None, BOUNDS);
+        let mut parser = RequestParser::new(None, LIMITS);
         parser.option(b"caf\xe9").unwrap();
         parser.option(&vec![b'x'; 65_000]).unwrap();
-        assert_eq!(parser.asked.options, ["caf\u{fffd}".to_owned(), "x".repeat(65_000)]);
+        assert_eq!(parser.request.options, ["caf\u{fffd}".to_owned(), "x".repeat(65_000)]);
         assert!((0..1_000).all(|_| parser.option(b"x").is_ok()));
         assert!((0..MAX_OPTION_BYTES).any(|_| parser.option(b"").is_err()));
     }
@@ -351,65 +354,65 @@ mod tests {
     #[tokio::test]
     async fn signed_pushes_and_other_object_formats_are_rejected_with_a_reason() {
         let signed = ["push-cert\0report-status".to_owned(), "certificate version 0.1".to_owned()];
-        let other = [format!("{NONE} {} refs/heads/a\0report-status object-format=sha256", oid('a'))];
-        for (lines, word) in [(&signed[..], "signed"), (&other[..], "object format")] {
-            let Heard::Refused(asked, why) = heard(&[lines]).await.unwrap() else { panic!("{lines:?}") };
-            assert!(why.contains(word) && asked.wishes.report, "{why}");
+        let other = [format!("{NULL_OID} {} refs/heads/a\0report-status object-format=sha256", oid('a'))];
+        for (lines, keyword) in [(&signed[..], "signed"), (&other[..], "object format")] {
+            let ParsedRequest::Rejected(request, reason) = parse(&[lines]).await.unwrap() else { panic!("{lines:?}") };
+            assert!(reason.contains(keyword) && request.capabilities.report, "{reason}");
         }
     }
 
     #[tokio::test]
-    async fn without_its_repository_a_push_is_read_in_the_format_that_it_has() {
+    async fn infers_object_format_from_commands() {
         for length in [40, 64] {
             let (none, new) = ("0".repeat(length), "a".repeat(length));
             let mut text = BytesMut::new();
             encode(&mut text, format!("{none} {new} refs/heads/a\0report-status").as_bytes());
             encode(&mut text, format!("{none} {new} refs/heads/b").as_bytes());
             flush(&mut text);
-            let mut body = Incoming::new(futures::stream::iter([Ok(text.freeze())]).boxed());
-            let Heard::Push(asked) = read_any(&mut body, BOUNDS).await.unwrap() else { panic!("{length}") };
-            assert_eq!(asked.commands[1].new, Some(Target::Object(new)));
+            let mut body = PktLineReader::new(futures::stream::iter([Ok(text.freeze())]).boxed());
+            let ParsedRequest::Push(request) = read_any_format(&mut body, LIMITS).await.unwrap() else { panic!("{length}") };
+            assert_eq!(request.commands[1].new, Some(RefTarget::Object(new)));
         }
     }
 
     #[tokio::test]
-    async fn what_is_no_command_is_an_error() {
+    async fn rejects_malformed_commands() {
         for line in [
             String::new(),
             "x".to_owned(),
-            format!("{NONE} {NONE} "),
-            format!("{NONE}  {NONE} refs/heads/a"),
-            format!("{NONE} {} refs/heads/a", oid('g')),
-            format!("{NONE} {} refs/heads/a", oid('A')),
+            format!("{NULL_OID} {NULL_OID} "),
+            format!("{NULL_OID}  {NULL_OID} refs/heads/a"),
+            format!("{NULL_OID} {} refs/heads/a", oid('g')),
+            format!("{NULL_OID} {} refs/heads/a", oid('A')),
             format!("{} refs/heads/a", oid('a')),
         ] {
-            assert!(heard(&[std::slice::from_ref(&line)]).await.is_err(), "{line:?}");
+            assert!(parse(&[std::slice::from_ref(&line)]).await.is_err(), "{line:?}");
         }
-        let nul = format!("{NONE} {} refs/heads/a\0", oid('a'));
-        assert!(heard(&[&[nul.clone(), nul]]).await.is_err(), "capabilities stand in the first line");
+        let nul = format!("{NULL_OID} {} refs/heads/a\0", oid('a'));
+        assert!(parse(&[&[nul.clone(), nul]]).await.is_err(), "capabilities are allowed only on the first line");
     }
 
     #[tokio::test]
-    async fn more_than_is_taken_is_refused() {
-        let line = |name: &str| format!("{NONE} {} refs/heads/{name}", oid('a'));
+    async fn rejects_oversized_requests() {
+        let line = |name: &str| format!("{NULL_OID} {} refs/heads/{name}", oid('a'));
         let mut many: Vec<_> = ["a", "b", "c", "d"].map(line).to_vec();
         assert!(
-            matches!(heard(&[&many]).await, Err(CommandsError::TooMuch(why)) if why.contains("3 references"))
+            matches!(parse(&[&many]).await, Err(CommandsError::TooLarge(reason)) if reason.contains("3 refs"))
         );
         many[0].push_str("\0report-status");
-        let Heard::Refused(asked, why) = heard(&[&many]).await.unwrap() else { panic!("it reads a report") };
-        assert!(asked.commands.len() == 3 && why.contains("3 references"), "{why}");
+        let ParsedRequest::Rejected(request, reason) = parse(&[&many]).await.unwrap() else { panic!("expected a rejection for the status report") };
+        assert!(request.commands.len() == 3 && reason.contains("3 refs"), "{reason}");
         let long = [line(&"x".repeat(2_000))];
-        assert!(matches!(heard(&[&long]).await, Err(CommandsError::TooMuch(why)) if why.contains("bytes")));
+        assert!(matches!(parse(&[&long]).await, Err(CommandsError::TooLarge(reason)) if reason.contains("bytes")));
     }
 
     proptest! {
         #[test]
-        fn no_line_makes_it_panic(line in prop::collection::vec(any::<u8>(), 0..120), format in prop::bool::ANY) {
+        fn parser_never_panics(line in prop::collection::vec(any::<u8>(), 0..120), format in prop::bool::ANY) {
             let format = if format { ObjectFormat::Sha1 } else { ObjectFormat::Sha256 };
-            let mut reading = Reading::new(Some(format), BOUNDS);
-            let _ = reading.line(&line);
-            let _ = reading.option(&line);
+            let mut parser = RequestParser::new(Some(format), LIMITS);
+            let _ = parser.line(&line);
+            let _ = parser.option(&line);
         }
     }
 }

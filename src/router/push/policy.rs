@@ -1,43 +1,45 @@
-//! What the operator forbids, judged once for all copies: one copy's own refusal would make it stale.
+//! Operator push policy. The router enforces it once for all replicas, because a replica that
+//! rejected a push by itself would go out of sync.
 //!
-//! Names alone are judged here, and where symbolic references lead. Sizes and numbers are bounded where they are read.
+//! Only ref names and symbolic ref targets are checked here. Size and count limits are enforced
+//! during parsing.
 
-pub mod judge;
+pub mod pre_receive;
 
-use crate::model::checksum::Target;
+use crate::model::checksum::RefTarget;
 use crate::model::hidden_refs::HiddenRefs;
-use crate::model::push::Listing;
-use crate::model::wire::push::{Command, RefName};
+use crate::model::push::RefListing;
+use crate::model::wire::push::{RefCommand, RefName};
 use std::collections::BTreeMap;
 
-/// Which commands are forbidden, and why.
-pub(super) fn forbidden(commands: &[Command], protected: &[String]) -> BTreeMap<RefName, String> {
+/// Returns the commands that target protected refs, each with its rejection message.
+pub(super) fn forbidden(commands: &[RefCommand], protected: &[String]) -> BTreeMap<RefName, String> {
     let names = commands.iter().map(|command| &command.name);
     let names = names.filter(|name| is_protected(name, protected));
-    names.map(|name| (name.clone(), "protected: no push may change it".to_owned())).collect()
+    names.map(|name| (name.clone(), "protected ref: pushes may not change it".to_owned())).collect()
 }
 
 /// Returns the commands that target hidden refs, each with stock git's rejection message.
-pub(super) fn hidden(commands: &[Command], hidden_refs: &HiddenRefs) -> BTreeMap<RefName, String> {
-    let reject = |command: &Command| {
+pub(super) fn hidden(commands: &[RefCommand], hidden_refs: &HiddenRefs) -> BTreeMap<RefName, String> {
+    let reject = |command: &RefCommand| {
         let action = if command.new.is_some() { "updating" } else { "deleting" };
         (command.name.clone(), format!("deny {action} a hidden ref"))
     };
     commands.iter().filter(|command| hidden_refs.hides(&command.name.0)).map(reject).collect()
 }
 
-/// The symbolic references among those that commands are for, and where they lead now: that is what would be changed.
-pub(super) fn led(commands: &[Command], now: &Listing) -> BTreeMap<RefName, RefName> {
+/// Maps each command's symbolic ref to its current target, which is the ref that would change.
+pub(super) fn symref_targets(commands: &[RefCommand], current: &RefListing) -> BTreeMap<RefName, RefName> {
     let names = commands.iter().map(|command| &command.name);
-    let symbolic = names.filter(|name| matches!(now.get(name), Some(Target::Symbolic(_))));
-    symbolic.filter_map(|name| Some((name.clone(), now.resolve(name)?))).collect()
+    let symbolic = names.filter(|name| matches!(current.get(name), Some(RefTarget::Symbolic(_))));
+    symbolic.filter_map(|name| Some((name.clone(), current.resolve(name)?))).collect()
 }
 
-/// Which commands are for symbolic references that lead to a forbidden one now.
-pub(super) fn led_on(commands: &[Command], now: &Listing, protected: &[String]) -> BTreeMap<RefName, String> {
-    let barred = led(commands, now).into_iter().filter(|(_, to)| is_protected(to, protected));
-    let why = |to: &RefName| format!("protected: it leads to {to}, which no push may change");
-    barred.map(|(name, to)| (name, why(&to))).collect()
+/// Returns the commands whose symbolic ref resolves to a protected ref.
+pub(super) fn protected_via_symref(commands: &[RefCommand], current: &RefListing, protected: &[String]) -> BTreeMap<RefName, String> {
+    let rejected = symref_targets(commands, current).into_iter().filter(|(_, to)| is_protected(to, protected));
+    let reason = |to: &RefName| format!("protected ref: it points to {to}, which pushes may not change");
+    rejected.map(|(name, to)| (name, reason(&to))).collect()
 }
 
 fn is_protected(name: &RefName, protected: &[String]) -> bool {
@@ -46,7 +48,7 @@ fn is_protected(name: &RefName, protected: &[String]) -> bool {
 
 fn covers(pattern: &[u8], name: &[u8]) -> bool {
     match pattern.strip_suffix(b"*") {
-        Some(beginning) => name.starts_with(beginning),
+        Some(prefix) => name.starts_with(prefix),
         None => pattern == name,
     }
 }
@@ -56,8 +58,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn names_and_beginnings_of_names_are_protected() {
-        let named = |text: &str| Command { name: RefName(text.as_bytes().to_vec()), old: None, new: None };
+    fn protects_exact_names_and_prefixes() {
+        let named = |text: &str| RefCommand { name: RefName(text.as_bytes().to_vec()), old: None, new: None };
         let commands = ["refs/heads/main", "refs/heads/mainly", "refs/tags/v1", "refs/heads/x"].map(named);
         let protected = ["refs/heads/main".to_owned(), "refs/tags/*".to_owned()];
         let found = forbidden(&commands, &protected);
@@ -67,22 +69,22 @@ mod tests {
     }
 
     #[test]
-    fn what_leads_to_a_protected_name_is_barred_and_says_to_which() {
+    fn rejects_symrefs_to_protected_refs() {
         let name = |text: &str| RefName(text.as_bytes().to_vec());
-        let to = |text: &str| Target::Symbolic(text.to_owned());
+        let to = |text: &str| RefTarget::Symbolic(text.to_owned());
         let references = [
             ("refs/heads/master", to("refs/heads/main")),
             ("refs/heads/old", to("refs/heads/master")),
             ("refs/heads/next", to("refs/heads/x")),
-            ("refs/heads/main", Target::Object("1".repeat(40))),
+            ("refs/heads/main", RefTarget::Object("1".repeat(40))),
         ];
         let references = references.map(|(text, target)| (name(text), target)).into();
-        let now = Listing { head: to("refs/heads/main"), references };
+        let current = RefListing { head: to("refs/heads/main"), refs: references };
         let commands = ["refs/heads/master", "refs/heads/old", "refs/heads/next", "refs/heads/new"];
-        let commands = commands.map(|text| Command { name: name(text), old: None, new: None });
-        let found = led_on(&commands, &now, &["refs/heads/main".to_owned()]);
-        let found: Vec<_> = found.iter().map(|(name, why)| (name.to_string(), why.as_str())).collect();
-        let why = "protected: it leads to refs/heads/main, which no push may change";
-        assert_eq!(found, [("refs/heads/master".to_owned(), why), ("refs/heads/old".to_owned(), why)]);
+        let commands = commands.map(|text| RefCommand { name: name(text), old: None, new: None });
+        let found = protected_via_symref(&commands, &current, &["refs/heads/main".to_owned()]);
+        let found: Vec<_> = found.iter().map(|(name, reason)| (name.to_string(), reason.as_str())).collect();
+        let reason = "protected ref: it points to refs/heads/main, which pushes may not change";
+        assert_eq!(found, [("refs/heads/master".to_owned(), reason), ("refs/heads/old".to_owned(), reason)]);
     }
 }

@@ -1,20 +1,20 @@
-//! One push from its request to its report.
+//! Handles one push from its request to its status report.
 
-use super::commands::{self, Asked, Bounds, CommandsError, Heard};
-use super::fan::{PourError, pour};
-use super::line::{self, Placed};
-use super::pktline::{Incoming, PacketError};
-use super::policy::judge::Said;
-use super::ready::{Gathered, Intake, Unready, let_go};
-use super::report::{Report, alive, words};
-use super::verdict::{Ended, Running};
-use super::view::View;
-use super::{AWAY, Answer, Pushed, Pushing, policy};
-use crate::body::{ByteStream, drain, hear_out};
+use super::commands::{self, ReceivePackRequest, RequestLimits, CommandsError, ParsedRequest};
+use super::fanout::{FanoutError, fan_out};
+use super::write_queue::{self, QueueOutcome};
+use super::pktline::{PktLineReader, PacketError};
+use super::policy::pre_receive::HookResult;
+use super::upload::{StagedReplicas, PackUpload, UploadError, discard_staged};
+use super::report::{StatusReport, keepalive, side_band_message};
+use super::commit::{CommitOutcome, PushTransaction};
+use super::snapshot::PushSnapshot;
+use super::{DATABASE_DOWN_MESSAGE, PushResponse, PushContext, PushCoordinator, policy};
+use crate::body::{ByteStream, drain, drain_up_to};
 use crate::database::pushes;
 use crate::model::fleet::Repository;
 use crate::model::push::quorum;
-use crate::model::wire::push::{Command, RefName};
+use crate::model::wire::push::{RefCommand, RefName};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use std::collections::BTreeMap;
@@ -25,386 +25,389 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
-const TYPE: &str = "application/x-git-receive-pack-result";
-/// How a push is counted that its client has to change, or may not make.
-const REFUSED: &str = "refused";
-/// How one is counted that could not be taken at this time, for no fault of its client's.
-const UNAVAILABLE: &str = "unavailable";
-/// Why nothing came of a push that nobody waits for any more.
-const GONE: &str = "the client went away";
-/// Bytes of one command with its packet: a long name, two objects.
-const COMMAND: usize = 512;
-/// How long a judge may go on reading beyond its time: clocks differ.
-const GRACE: Duration = Duration::from_secs(30);
+const CONTENT_TYPE: &str = "application/x-git-receive-pack-result";
+/// Metric outcome for a push that is invalid or not permitted.
+const OUTCOME_REJECTED: &str = "refused";
+/// Metric outcome for a push that failed temporarily through no fault of the client.
+const OUTCOME_UNAVAILABLE: &str = "unavailable";
+/// Rejection reason for a push whose client disconnected.
+const CLIENT_GONE_MESSAGE: &str = "the client disconnected";
+/// Size budget per command, enough for the packet header, two object IDs and a long name.
+const BYTES_PER_COMMAND: usize = 512;
+/// Extra lifetime of the hook's grant to read objects, to allow for clock skew.
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(30);
 
-/// Answers `git-receive-pack`: takes a push, and tells how it ended. Dropped before the body's end, nothing came of it.
-pub async fn receive_pack(pushing: &Arc<Pushing>, pushed: &Pushed, body: ByteStream) -> Answer {
-    let span = tracing::info_span!("router.push", repository.id = %pushed.repository, pusher = pushed.pusher);
-    receive(pushing, pushed, body).instrument(span).await
+/// Serves `git-receive-pack`. Dropping the future before the body ends cancels the push.
+pub async fn receive_pack(coordinator: &Arc<PushCoordinator>, context: &PushContext, body: ByteStream) -> PushResponse {
+    let span = tracing::info_span!("router.push", repository.id = %context.repository, pusher = context.pusher);
+    receive(coordinator, context, body).instrument(span).await
 }
 
-async fn receive(pushing: &Arc<Pushing>, pushed: &Pushed, body: ByteStream) -> Answer {
-    let begun = Instant::now();
-    let view = match View::read(pushing, pushed.repository).await {
+async fn receive(coordinator: &Arc<PushCoordinator>, context: &PushContext, body: ByteStream) -> PushResponse {
+    let started = Instant::now();
+    let view = match PushSnapshot::read(coordinator, context.repository).await {
         Ok(Some(view)) => view,
-        Ok(None) => return Answer::sentence(404, "there is no such repository"),
+        Ok(None) => return PushResponse::plain_text(404, "repository not found"),
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "a push could not be routed");
-            return turn_away(pushing, AWAY, body).await;
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            return reject_unavailable(coordinator, DATABASE_DOWN_MESSAGE, body).await;
         }
     };
-    let mut incoming = Incoming::new(body);
-    let heard = match commands::read(&mut incoming, view.repository.object_format, bounds(pushing)).await {
-        Ok(heard) => heard,
-        Err(error) => return unreadable(pushing, incoming, &error).await,
+    let mut reader = PktLineReader::new(body);
+    let parsed = match commands::read(&mut reader, view.repository.object_format, request_limits(coordinator)).await {
+        Ok(parsed) => parsed,
+        Err(error) => return parse_error_response(coordinator, reader, &error).await,
     };
-    match heard {
-        Heard::Probe => Answer::whole(200, TYPE, "0000"),
-        Heard::Refused(asked, why) => refused(pushing, incoming.rest(), &asked, (REFUSED, &why), begun).await,
-        Heard::Push(asked) => push(pushing, &view, asked, incoming.rest(), &pushed.pusher, begun).await,
+    match parsed {
+        ParsedRequest::Probe => PushResponse::complete(200, CONTENT_TYPE, "0000"),
+        ParsedRequest::Rejected(request, reason) => drain_and_reject(coordinator, reader.rest(), &request, (OUTCOME_REJECTED, &reason), started).await,
+        ParsedRequest::Push(request) => push(coordinator, &view, request, reader.rest(), &context.pusher, started).await,
     }
 }
 
-/// Answers `git-receive-pack` where nobody can push now, whatever is asked for. Git shows its user a report, and of an
-/// HTTP error the number alone.
-pub async fn turn_away(pushing: &Pushing, why: &str, body: ByteStream) -> Answer {
-    let begun = Instant::now();
-    let mut incoming = Incoming::new(body);
-    match commands::read_any(&mut incoming, bounds(pushing)).await {
-        Ok(Heard::Probe) => Answer::whole(200, TYPE, "0000"),
-        Ok(Heard::Push(asked) | Heard::Refused(asked, _)) => {
-            refused(pushing, incoming.rest(), &asked, (UNAVAILABLE, why), begun).await
+/// Rejects a `git-receive-pack` request because pushes are unavailable. Uses a status report, since
+/// git shows only the code of an HTTP error.
+pub async fn reject_unavailable(coordinator: &PushCoordinator, reason: &str, body: ByteStream) -> PushResponse {
+    let started = Instant::now();
+    let mut reader = PktLineReader::new(body);
+    match commands::read_any_format(&mut reader, request_limits(coordinator)).await {
+        Ok(ParsedRequest::Probe) => PushResponse::complete(200, CONTENT_TYPE, "0000"),
+        Ok(ParsedRequest::Push(request) | ParsedRequest::Rejected(request, _)) => {
+            drain_and_reject(coordinator, reader.rest(), &request, (OUTCOME_UNAVAILABLE, reason), started).await
         }
-        Err(error) => unreadable(pushing, incoming, &error).await,
+        Err(error) => parse_error_response(coordinator, reader, &error).await,
     }
 }
 
-fn bounds(pushing: &Pushing) -> Bounds {
-    let commands = pushing.settings.references;
-    Bounds { commands, bytes: (commands * COMMAND).max(64 * COMMAND) }
+fn request_limits(coordinator: &PushCoordinator) -> RequestLimits {
+    let commands = coordinator.settings.max_ref_updates;
+    RequestLimits { commands, bytes: (commands * BYTES_PER_COMMAND).max(64 * BYTES_PER_COMMAND) }
 }
 
-/// What broke off is heard by nobody; who sends what is no push, or reads no report, gets a status.
-async fn unreadable(pushing: &Pushing, incoming: Incoming, error: &CommandsError) -> Answer {
-    pushing.metrics.turned_away(REFUSED);
+/// Maps a parse error to HTTP 400 or 413. Drains the body first unless the connection broke.
+async fn parse_error_response(coordinator: &PushCoordinator, reader: PktLineReader, error: &CommandsError) -> PushResponse {
+    coordinator.metrics.rejected_early(OUTCOME_REJECTED);
     let status = match error {
-        CommandsError::TooMuch(_) => 413,
-        CommandsError::Malformed(_) | CommandsError::Packets(PacketError::Malformed | PacketError::Cut) => {
+        CommandsError::TooLarge(_) => 413,
+        CommandsError::Malformed(_) | CommandsError::Packets(PacketError::Malformed | PacketError::Truncated) => {
             400
         }
-        CommandsError::Packets(PacketError::Broken(_)) => return Answer::sentence(400, "the push broke off"),
+        CommandsError::Packets(PacketError::Interrupted(_)) => return PushResponse::plain_text(400, "the push was interrupted"),
     };
-    drain(incoming.rest()).await;
-    Answer::sentence(status, &error.to_string())
+    drain(reader.rest()).await;
+    PushResponse::plain_text(status, &error.to_string())
 }
 
-fn names(asked: &Asked) -> impl Iterator<Item = RefName> {
-    asked.commands.iter().map(|command| command.name.clone())
+fn ref_names(request: &ReceivePackRequest) -> impl Iterator<Item = RefName> {
+    request.commands.iter().map(|command| command.name.clone())
 }
 
-/// Refuses every reference of a push whose pack was not read yet: how that is counted, and why.
-async fn refused(
-    pushing: &Pushing,
+/// Drains the pack and rejects every ref, with the given metric outcome and reason.
+async fn drain_and_reject(
+    coordinator: &PushCoordinator,
     rest: ByteStream,
-    asked: &Asked,
-    (outcome, why): (&str, &str),
-    begun: Instant,
-) -> Answer {
-    hear_out(rest, pushing.settings.largest).await;
-    tracing::info!(outcome, why, "a push is refused");
-    pushing.metrics.ended(outcome, 0, begun.elapsed());
-    Answer::whole(200, TYPE, Report::refused(names(asked), why).encode(asked.wishes))
+    request: &ReceivePackRequest,
+    (outcome, reason): (&str, &str),
+    started: Instant,
+) -> PushResponse {
+    drain_up_to(rest, coordinator.settings.max_pack_size).await;
+    tracing::info!(outcome, reason, "push rejected");
+    coordinator.metrics.completed(outcome, 0, started.elapsed());
+    PushResponse::complete(200, CONTENT_TYPE, StatusReport::rejected(ref_names(request), reason).encode(request.capabilities))
 }
 
-/// Receives the pack; what follows goes on in a task of its own, which tells the client.
+/// Receives the pack, then continues in a separate task that reports to the client.
 async fn push(
-    pushing: &Arc<Pushing>,
-    view: &View,
-    asked: Asked,
+    coordinator: &Arc<PushCoordinator>,
+    view: &PushSnapshot,
+    request: ReceivePackRequest,
     rest: ByteStream,
     pusher: &str,
-    begun: Instant,
-) -> Answer {
-    let mut barred = policy::forbidden(&asked.commands, &pushing.settings.protected);
-    barred.extend(policy::hidden(&asked.commands, &pushing.settings.hidden_refs));
-    if let Some(why) = in_the_way(pushing, view).await {
-        return refused(pushing, rest, &asked, (UNAVAILABLE, &why), begun).await;
+    started: Instant,
+) -> PushResponse {
+    let mut rejected = policy::forbidden(&request.commands, &coordinator.settings.protected);
+    rejected.extend(policy::hidden(&request.commands, &coordinator.settings.hidden_refs));
+    if let Some(reason) = unavailable_reason(coordinator, view).await {
+        return drain_and_reject(coordinator, rest, &request, (OUTCOME_UNAVAILABLE, &reason), started).await;
     }
-    let judge = pushing.judge.as_ref();
-    if let Some(judge) = judge.filter(|judge| !judge.reads) {
-        match judge.ask(&view.repository, pusher, &asked, None).await {
-            Said::But(refused) => barred.extend(refused),
-            Said::Away(why) => return refused(pushing, rest, &asked, (UNAVAILABLE, &why), begun).await,
-            Said::No(why) => return refused(pushing, rest, &asked, (REFUSED, &why), begun).await,
+    let hook = coordinator.pre_receive_hook.as_ref();
+    if let Some(hook) = hook.filter(|hook| !hook.needs_objects) {
+        match hook.check(&view.repository, pusher, &request, None).await {
+            HookResult::Accepted(hook_rejections) => rejected.extend(hook_rejections),
+            HookResult::Unavailable(reason) => return drain_and_reject(coordinator, rest, &request, (OUTCOME_UNAVAILABLE, &reason), started).await,
+            HookResult::Rejected(reason) => return drain_and_reject(coordinator, rest, &request, (OUTCOME_REJECTED, &reason), started).await,
         }
     }
-    let free: Vec<Command> =
-        asked.commands.iter().filter(|command| !barred.contains_key(&command.name)).cloned().collect();
-    if free.is_empty() || (asked.wishes.atomic && !barred.is_empty()) {
-        return forbidden(pushing, rest, &asked, &barred, begun).await;
+    let permitted: Vec<RefCommand> =
+        request.commands.iter().filter(|command| !rejected.contains_key(&command.name)).cloned().collect();
+    if permitted.is_empty() || (request.capabilities.atomic && !rejected.is_empty()) {
+        return reject_by_policy(coordinator, rest, &request, &rejected, started).await;
     }
-    let (lanes, intake) = Intake::begin(pushing, view, &free, false).await;
-    if lanes.len() < quorum(view.repository.seats) as usize {
-        intake.leave(pushing);
-        let why = format!("{} copies can take a push now, too few to agree: try again", lanes.len());
-        return refused(pushing, rest, &asked, (UNAVAILABLE, &why), begun).await;
+    let (sinks, upload) = PackUpload::begin(coordinator, view, &permitted, false).await;
+    if sinks.len() < quorum(view.repository.voter_count) as usize {
+        upload.abort(coordinator);
+        let reason = format!("{} replicas can accept a push, too few for a write quorum: try again", sinks.len());
+        return drain_and_reject(coordinator, rest, &request, (OUTCOME_UNAVAILABLE, &reason), started).await;
     }
-    let settings = &pushing.settings;
-    let rest = if asked.brings_objects() { rest } else { futures::stream::empty().boxed() };
-    let bytes = match pour(rest, lanes, settings.stall, settings.largest).await {
-        // Git's client sends a pack of nothing rather than no pack.
-        Ok(0) if asked.brings_objects() => {
-            intake.leave(pushing);
-            pushing.metrics.ended(REFUSED, 0, begun.elapsed());
-            let report = Report::unpack_failed(names(&asked), "eof before pack header was fully read");
-            return Answer::whole(200, TYPE, report.encode(asked.wishes));
+    let settings = &coordinator.settings;
+    let rest = if request.has_pack() { rest } else { futures::stream::empty().boxed() };
+    let bytes = match fan_out(rest, sinks, settings.stall_timeout, settings.max_pack_size).await {
+        // Git sends an empty pack rather than none, so zero bytes is an error.
+        Ok(0) if request.has_pack() => {
+            upload.abort(coordinator);
+            coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+            let report = StatusReport::unpack_failed(ref_names(&request), "eof before pack header was fully read");
+            return PushResponse::complete(200, CONTENT_TYPE, report.encode(request.capabilities));
         }
         Ok(bytes) => bytes,
-        Err(PourError::Broken(_)) => {
-            intake.leave(pushing);
-            pushing.metrics.ended(REFUSED, 0, begun.elapsed());
-            return Answer::sentence(400, "the push broke off");
+        Err(FanoutError::Interrupted(_)) => {
+            upload.abort(coordinator);
+            coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+            return PushResponse::plain_text(400, "the push was interrupted");
         }
-        // Why nobody takes it, the calls say: objects that are not good are refused before their end.
-        Err(PourError::Nobody) => 0,
-        Err(error @ PourError::TooLarge(_)) => {
-            intake.leave(pushing);
-            pushing.metrics.ended(REFUSED, 0, begun.elapsed());
-            let report = Report::unpack_failed(names(&asked), &error.to_string());
-            return Answer::whole(200, TYPE, report.encode(asked.wishes));
+        // The replicas' responses explain why. Invalid objects are rejected before the pack ends.
+        Err(FanoutError::NoReceivers) => 0,
+        Err(error @ FanoutError::TooLarge(_)) => {
+            upload.abort(coordinator);
+            coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+            let report = StatusReport::unpack_failed(ref_names(&request), &error.to_string());
+            return PushResponse::complete(200, CONTENT_TYPE, report.encode(request.capabilities));
         }
     };
-    let inquiry = judge.map(|_| Inquiry { repository: view.repository.clone(), pusher: pusher.to_owned() });
-    let (pushing, repository) = (Arc::clone(pushing), view.repository.clone());
-    let task = Task { pushing, repository, asked, barred, inquiry, intake, bytes, begun };
-    Answer { status: 200, content_type: TYPE, body: task.start() }
+    let hook_context = hook.map(|_| HookContext { repository: view.repository.clone(), pusher: pusher.to_owned() });
+    let (coordinator, repository) = (Arc::clone(coordinator), view.repository.clone());
+    let task = PushTask { coordinator, repository, request, rejected, hook_context, upload, bytes, started };
+    PushResponse { status: 200, content_type: CONTENT_TYPE, body: task.start() }
 }
 
-/// What forbids every push now.
-pub(super) async fn in_the_way(pushing: &Pushing, view: &View) -> Option<String> {
-    if let Some(why) = pushing.without_writes() {
-        return Some(why.to_owned());
+/// Returns the reason why the repository cannot accept any push now.
+pub(super) async fn unavailable_reason(coordinator: &PushCoordinator, view: &PushSnapshot) -> Option<String> {
+    if let Some(reason) = coordinator.database_unavailable() {
+        return Some(reason.to_owned());
     }
-    match pushes::standing(&pushing.database, view.repository.id).await {
-        Ok(standing) => {
-            let locked = standing.lock.map(|lock| line::locked(&lock));
-            locked.or_else(|| view.too_few().inspect(|_| pushing.metrics.quorum_missed()))
+    match pushes::blockers(&coordinator.database, view.repository.id).await {
+        Ok(state) => {
+            let locked = state.lock.map(|lock| write_queue::write_lock_message(&lock));
+            locked.or_else(|| view.quorum_error().inspect(|_| coordinator.metrics.quorum_missed()))
         }
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "a push could not be routed");
-            Some(AWAY.to_owned())
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot route push");
+            Some(DATABASE_DOWN_MESSAGE.to_owned())
         }
     }
 }
 
-async fn forbidden(
-    pushing: &Pushing,
+async fn reject_by_policy(
+    coordinator: &PushCoordinator,
     rest: ByteStream,
-    asked: &Asked,
-    barred: &BTreeMap<RefName, String>,
-    begun: Instant,
-) -> Answer {
-    hear_out(rest, pushing.settings.largest).await;
-    pushing.metrics.ended(REFUSED, 0, begun.elapsed());
-    let why = |name| barred.get(name).cloned().unwrap_or_else(|| "atomic push failure".to_owned());
-    let references = asked.commands.iter().map(|one| (one.name.clone(), Some(why(&one.name)))).collect();
-    Answer::whole(200, TYPE, Report { unpack: None, references }.encode(asked.wishes))
+    request: &ReceivePackRequest,
+    rejected: &BTreeMap<RefName, String>,
+    started: Instant,
+) -> PushResponse {
+    drain_up_to(rest, coordinator.settings.max_pack_size).await;
+    coordinator.metrics.completed(OUTCOME_REJECTED, 0, started.elapsed());
+    let reason = |name| rejected.get(name).cloned().unwrap_or_else(|| "atomic push failure".to_owned());
+    let references = request.commands.iter().map(|command| (command.name.clone(), Some(reason(&command.name)))).collect();
+    PushResponse::complete(200, CONTENT_TYPE, StatusReport { unpack: None, refs: references }.encode(request.capabilities))
 }
 
-/// A push whose bytes are here.
-pub(super) struct Task {
-    pub(super) pushing: Arc<Pushing>,
+/// A push whose pack has been received.
+pub(super) struct PushTask {
+    pub(super) coordinator: Arc<PushCoordinator>,
     pub(super) repository: Repository,
-    pub(super) asked: Asked,
-    pub(super) barred: BTreeMap<RefName, String>,
-    /// What a judge is yet to be asked: all of it if it reads what is pushed, and where symbolic references lead.
-    pub(super) inquiry: Option<Inquiry>,
-    pub(super) intake: Intake,
+    pub(super) request: ReceivePackRequest,
+    pub(super) rejected: BTreeMap<RefName, String>,
+    /// Context for the remaining hook runs: the whole push if the hook needs objects, and symbolic
+    /// ref targets.
+    pub(super) hook_context: Option<HookContext>,
+    pub(super) upload: PackUpload,
     pub(super) bytes: u64,
-    pub(super) begun: Instant,
+    pub(super) started: Instant,
 }
 
-/// Whose push of what a judge is to be asked about.
-pub(super) struct Inquiry {
+/// The repository and user to pass to the pre-receive hook.
+pub(super) struct HookContext {
     repository: Repository,
     pusher: String,
 }
 
-impl Inquiry {
-    /// Asks; one who reads what is pushed, with the objects of a copy that has them.
-    pub(super) async fn ask(&self, pushing: &Pushing, asked: &Asked, gathered: &Gathered) -> Said {
-        let Some(judge) = &pushing.judge else { return Said::But(BTreeMap::new()) };
-        let (id, lasting) = (self.repository.id, judge.within + GRACE);
-        let at = gathered.ready.first().filter(|_| judge.reads);
-        let objects = at.map(|at| pushing.agents.pushed_objects(&at.place.end, id, &at.ingest, lasting));
-        judge.ask(&self.repository, &self.pusher, asked, objects.as_ref()).await
+impl HookContext {
+    /// Runs the hook. If it needs objects, it gets access to those staged on one replica.
+    pub(super) async fn run_hook(&self, coordinator: &PushCoordinator, request: &ReceivePackRequest, staged: &StagedReplicas) -> HookResult {
+        let Some(hook) = &coordinator.pre_receive_hook else { return HookResult::Accepted(BTreeMap::new()) };
+        let (id, grant_lifetime) = (self.repository.id, hook.timeout + CLOCK_SKEW_ALLOWANCE);
+        let participant = staged.ready.first().filter(|_| hook.needs_objects);
+        let objects = participant.map(|participant| coordinator.agents.pushed_objects(&participant.replica.endpoint, id, &participant.ingest, grant_lifetime));
+        hook.check(&self.repository, &self.pusher, request, objects.as_ref()).await
     }
 }
 
-/// What the client is told, and how it is counted.
-pub(super) struct Told {
+/// The result of a push, for the client and for metrics.
+pub(super) struct PushResult {
     outcome: &'static str,
-    pub(super) report: Report,
-    /// For people.
-    pub(super) words: Option<String>,
+    pub(super) report: StatusReport,
+    /// An additional message for the client.
+    pub(super) message: Option<String>,
 }
 
-impl Task {
-    /// Goes on under the router's own tasks; the client hears of it by this stream.
+impl PushTask {
+    /// Spawns the task and returns the response stream.
     fn start(self) -> ByteStream {
-        let (to, from) = mpsc::channel::<Bytes>(4);
-        let (pushing, wishes, alive_every) =
-            (Arc::clone(&self.pushing), self.asked.wishes, self.pushing.settings.alive);
-        let gone = CancellationToken::new();
+        let (sender, receiver) = mpsc::channel::<Bytes>(4);
+        let (coordinator, capabilities, keepalive_interval) =
+            (Arc::clone(&self.coordinator), self.request.capabilities, self.coordinator.settings.keepalive_interval);
+        let disconnected = CancellationToken::new();
         let work = async move {
-            let told = {
-                let mut work = std::pin::pin!(self.run(gone.clone()));
+            let result = {
+                let mut work = std::pin::pin!(self.run(disconnected.clone()));
                 loop {
                     tokio::select! {
                         biased;
-                        told = &mut work => break told,
-                        () = tokio::time::sleep(alive_every) => {
-                            if let Some(packet) = alive(wishes) {
-                                // A client that reads nothing now will read this later, or is gone.
-                                let _ = to.try_send(packet);
+                        result = &mut work => break result,
+                        () = tokio::time::sleep(keepalive_interval) => {
+                            if let Some(packet) = keepalive(capabilities) {
+                                // If the channel is full, the client has keepalives pending or has
+                                // disconnected.
+                                let _ = sender.try_send(packet);
                             }
-                            if to.is_closed() {
-                                gone.cancel();
+                            if sender.is_closed() {
+                                disconnected.cancel();
                             }
                         }
                     }
                 }
             };
-            let said = told.words.as_deref().and_then(|text| words(text, wishes));
-            for packet in said.into_iter().chain([told.report.encode(wishes)]) {
-                if to.send(packet).await.is_err() {
-                    tracing::info!(outcome = told.outcome, "the client of a push does not hear how it ended");
+            let side_band_message = result.message.as_deref().and_then(|text| side_band_message(text, capabilities));
+            for packet in side_band_message.into_iter().chain([result.report.encode(capabilities)]) {
+                if sender.send(packet).await.is_err() {
+                    tracing::info!(outcome = result.outcome, "client disconnected before receiving the push result");
                     break;
                 }
             }
         };
-        pushing.tasks.spawn_once(work.in_current_span());
-        let body = futures::stream::unfold(from, |mut from| async move {
-            from.recv().await.map(|packet| (Ok(packet), from))
+        coordinator.tasks.spawn_once(work.in_current_span());
+        let body = futures::stream::unfold(receiver, |mut receiver| async move {
+            receiver.recv().await.map(|packet| (Ok(packet), receiver))
         });
         body.boxed()
     }
 
-    pub(super) async fn run(self, gone: CancellationToken) -> Told {
-        let Self { pushing, repository, asked, mut barred, inquiry, intake, bytes, begun } = self;
-        let told = match intake.gather(&pushing, begun, &gone).await {
-            Err(Unready::Rejected(why)) => pack_rejected(&asked, why),
-            Err(Unready::Few(why)) => {
-                pushing.metrics.quorum_missed();
-                refuse(&asked, UNAVAILABLE, &why)
+    pub(super) async fn run(self, disconnected: CancellationToken) -> PushResult {
+        let Self { coordinator, repository, request, mut rejected, hook_context, upload, bytes, started } = self;
+        let result = match upload.await_staged(&coordinator, started, &disconnected).await {
+            Err(UploadError::Rejected(reason)) => pack_rejected(&request, reason),
+            Err(UploadError::NoQuorum(reason)) => {
+                coordinator.metrics.quorum_missed();
+                rejected_result(&request, OUTCOME_UNAVAILABLE, &reason)
             }
-            Err(Unready::Gone) => refuse(&asked, REFUSED, GONE),
-            Ok(gathered) => {
-                barred.extend(gathered.unfit.clone());
-                let reads = pushing.judge.as_ref().is_some_and(|judge| judge.reads);
-                let said = match &inquiry {
-                    Some(inquiry) if reads => inquiry.ask(&pushing, &asked, &gathered).await,
-                    _ => Said::But(BTreeMap::new()),
+            Err(UploadError::ClientGone) => rejected_result(&request, OUTCOME_REJECTED, CLIENT_GONE_MESSAGE),
+            Ok(staged) => {
+                rejected.extend(staged.rejected_commands.clone());
+                let needs_objects = coordinator.pre_receive_hook.as_ref().is_some_and(|hook| hook.needs_objects);
+                let hook_result = match &hook_context {
+                    Some(hook_context) if needs_objects => hook_context.run_hook(&coordinator, &request, &staged).await,
+                    _ => HookResult::Accepted(BTreeMap::new()),
                 };
-                match said {
-                    Said::But(refused) => {
-                        barred.extend(refused);
-                        place(&pushing, &repository, &asked, &barred, inquiry.as_ref(), gathered, &gone).await
+                match hook_result {
+                    HookResult::Accepted(hook_rejections) => {
+                        rejected.extend(hook_rejections);
+                        open_and_commit(&coordinator, &repository, &request, &rejected, hook_context.as_ref(), staged, &disconnected).await
                     }
-                    Said::Away(why) => {
-                        let_go(&pushing, repository.id, gathered.ready);
-                        refuse(&asked, UNAVAILABLE, &why)
+                    HookResult::Unavailable(reason) => {
+                        discard_staged(&coordinator, repository.id, staged.ready);
+                        rejected_result(&request, OUTCOME_UNAVAILABLE, &reason)
                     }
-                    Said::No(why) => {
-                        let_go(&pushing, repository.id, gathered.ready);
-                        refuse(&asked, REFUSED, &why)
+                    HookResult::Rejected(reason) => {
+                        discard_staged(&coordinator, repository.id, staged.ready);
+                        rejected_result(&request, OUTCOME_REJECTED, &reason)
                     }
                 }
             }
         };
         tracing::info!(
-            outcome = told.outcome,
+            outcome = result.outcome,
             bytes,
-            duration_ms = u64::try_from(begun.elapsed().as_millis()).unwrap_or(u64::MAX),
-            "a push ended"
+            duration_ms = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX),
+            "push finished"
         );
-        pushing.metrics.ended(told.outcome, bytes, begun.elapsed());
-        told
+        coordinator.metrics.completed(result.outcome, bytes, started.elapsed());
+        result
     }
 }
 
 /// Reports a pack that the replicas rejected. `reason` is the error from `git index-pack`.
-fn pack_rejected(request: &Asked, reason: String) -> Told {
+fn pack_rejected(request: &ReceivePackRequest, reason: String) -> PushResult {
     if request.shallow && reason.contains("did not receive expected object") {
         let hint =
             "the server lacks history behind this shallow clone; run `git fetch --unshallow` and push again";
-        let words = Some(format!("{reason}\n{hint}"));
-        return Told { words, ..refuse(request, REFUSED, "shallow update not allowed") };
+        let message = Some(format!("{reason}\n{hint}"));
+        return PushResult { message, ..rejected_result(request, OUTCOME_REJECTED, "shallow update not allowed") };
     }
-    Told { outcome: REFUSED, report: Report::unpack_failed(names(request), &reason), words: Some(reason) }
+    PushResult { outcome: OUTCOME_REJECTED, report: StatusReport::unpack_failed(ref_names(request), &reason), message: Some(reason) }
 }
 
-fn refuse(asked: &Asked, outcome: &'static str, why: &str) -> Told {
-    Told { outcome, report: Report::refused(names(asked), why), words: None }
+fn rejected_result(request: &ReceivePackRequest, outcome: &'static str, reason: &str) -> PushResult {
+    PushResult { outcome, report: StatusReport::rejected(ref_names(request), reason), message: None }
 }
 
-async fn place(
-    pushing: &Arc<Pushing>,
+async fn open_and_commit(
+    coordinator: &Arc<PushCoordinator>,
     repository: &Repository,
-    asked: &Asked,
-    barred: &BTreeMap<RefName, String>,
-    inquiry: Option<&Inquiry>,
-    mut gathered: Gathered,
-    gone: &CancellationToken,
-) -> Told {
+    request: &ReceivePackRequest,
+    rejected: &BTreeMap<RefName, String>,
+    hook_context: Option<&HookContext>,
+    mut staged: StagedReplicas,
+    disconnected: &CancellationToken,
+) -> PushResult {
     let id = repository.id;
-    let placed = line::open(pushing, id, asked, barred, inquiry, &mut gathered, gone).await;
-    let told = match placed {
-        Ok(Placed::Open(open, judged)) => {
-            let (gathered, commands) = (&gathered, &judged.commands);
-            let running = Running { pushing, repository: id, open: &open, gathered, commands };
-            return tell(pushing, &repository.name, running.end().await, judged.refused);
+    let queue_outcome = write_queue::open(coordinator, id, request, rejected, hook_context, &mut staged, disconnected).await;
+    let result = match queue_outcome {
+        Ok(QueueOutcome::Open(open, validated)) => {
+            let (staged, commands) = (&staged, &validated.commands);
+            let transaction = PushTransaction { coordinator, repository: id, open: &open, staged, commands };
+            return build_result(coordinator, &repository.name, transaction.run().await, validated.results);
         }
-        Ok(Placed::Nothing(judged)) => {
+        Ok(QueueOutcome::NoChange(validated)) => {
             let outcome =
-                if judged.refused.iter().any(|(_, why)| why.is_none()) { "committed" } else { REFUSED };
-            Told { outcome, report: Report { unpack: None, references: judged.refused }, words: None }
+                if validated.results.iter().any(|(_, reason)| reason.is_none()) { "committed" } else { OUTCOME_REJECTED };
+            PushResult { outcome, report: StatusReport { unpack: None, refs: validated.results }, message: None }
         }
-        Ok(Placed::Refused(why)) => refuse(asked, REFUSED, &why),
-        Ok(Placed::Unavailable(why)) => refuse(asked, UNAVAILABLE, &why),
-        Ok(Placed::Gone) => refuse(asked, REFUSED, GONE),
+        Ok(QueueOutcome::Rejected(reason)) => rejected_result(request, OUTCOME_REJECTED, &reason),
+        Ok(QueueOutcome::Unavailable(reason)) => rejected_result(request, OUTCOME_UNAVAILABLE, &reason),
+        Ok(QueueOutcome::ClientGone) => rejected_result(request, OUTCOME_REJECTED, CLIENT_GONE_MESSAGE),
         Err(error) => {
-            tracing::warn!(error = &error as &dyn std::error::Error, "a push could not be opened");
-            refuse(asked, UNAVAILABLE, AWAY)
+            tracing::warn!(error = &error as &dyn std::error::Error, "cannot open push");
+            rejected_result(request, OUTCOME_UNAVAILABLE, DATABASE_DOWN_MESSAGE)
         }
     };
-    let_go(pushing, id, gathered.ready);
-    told
+    discard_staged(coordinator, id, staged.ready);
+    result
 }
 
-/// The report of a push that was open.
-fn tell(pushing: &Pushing, name: &str, ended: Ended, judged: Vec<(RefName, Option<String>)>) -> Told {
-    let with = |why: &str| -> Vec<(RefName, Option<String>)> {
-        judged
+/// Builds the result of a push that was opened.
+fn build_result(coordinator: &PushCoordinator, name: &str, commit_outcome: CommitOutcome, validated: Vec<(RefName, Option<String>)>) -> PushResult {
+    let reject_all = |reason: &str| -> Vec<(RefName, Option<String>)> {
+        validated
             .iter()
-            .map(|(name, refused)| (name.clone(), refused.clone().or_else(|| Some(why.to_owned()))))
+            .map(|(name, rejection)| (name.clone(), rejection.clone().or_else(|| Some(reason.to_owned()))))
             .collect()
     };
-    // Also where nobody knows yet: whoever looks what became of it must not be shown a copy that lacks it.
-    if let Ended::Committed { lacking: true, .. } | Ended::Unknown { lacking: true, .. } = &ended
-        && let Some(names) = pushing.names.get()
+    // Invalidate for unknown outcomes too, so that a client checking the result never reads a
+    // replica that lacks the push.
+    if let CommitOutcome::Committed { routes_stale: true, .. } | CommitOutcome::Unknown { routes_stale: true, .. } = &commit_outcome
+        && let Some(route_cache) = coordinator.route_cache.get()
     {
-        names.forget(name);
+        route_cache.invalidate(name);
     }
-    let (outcome, references, words) = match ended {
-        Ended::Committed { behind, .. } => {
+    let (outcome, references, message) = match commit_outcome {
+        CommitOutcome::Committed { needs_resync: behind, .. } => {
             if behind {
-                pushing.nudge.evaluate(Some("replicas-match"));
+                coordinator.reconcile_trigger.evaluate(Some("replicas-match"));
             }
-            ("committed", judged, None)
+            ("committed", validated, None)
         }
-        Ended::Aborted(why) => ("aborted", with(&why), None),
-        Ended::Unknown { why, .. } => ("unknown", with("its outcome is not known"), Some(why)),
+        CommitOutcome::Aborted(reason) => ("aborted", reject_all(&reason), None),
+        CommitOutcome::Unknown { reason, .. } => ("unknown", reject_all("push outcome unknown"), Some(reason)),
     };
-    Told { outcome, report: Report { unpack: None, references }, words }
+    PushResult { outcome, report: StatusReport { unpack: None, refs: references }, message }
 }

@@ -1,71 +1,71 @@
-//! What a client is told: the report of its push, in a band of its own when it asked for that.
+//! Encodes the status report of a push, on the side band if the client requested one.
 //!
-//! An answer is never empty: git waits for ever on one.
+//! A response is never empty, because git would wait forever.
 
-use super::commands::Wishes;
-use super::pktline::{MOST, encode, flush};
+use super::commands::Capabilities;
+use super::pktline::{MAX_PACKET_SIZE, encode, flush};
 use crate::model::wire::push::RefName;
 use bytes::{Bytes, BytesMut};
 
-/// What a packet of a band holds besides its length and the band's number.
-const BAND: usize = MOST - 5;
+/// Maximum side-band payload: a packet minus its length prefix and band number.
+const MAX_BAND_PAYLOAD: usize = MAX_PACKET_SIZE - 5;
 
-/// The longest sentence that is told of one reference.
-const LONGEST: usize = 1_000;
+/// Maximum length in bytes of the reason reported for one ref.
+const MAX_REASON_BYTES: usize = 1_000;
 
-/// How a push ended.
+/// The status report of a push.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Report {
-    /// Why its objects were not taken; none: they were.
+pub struct StatusReport {
+    /// Why the pack was rejected, or `None` if it was accepted.
     pub unpack: Option<String>,
-    /// Each reference, and why it was not changed.
-    pub references: Vec<(RefName, Option<String>)>,
+    /// Each ref with its rejection reason, if any.
+    pub refs: Vec<(RefName, Option<String>)>,
 }
 
-impl Report {
-    /// Nothing was taken, and this is why.
+impl StatusReport {
+    /// Builds the report for a rejected pack.
     #[must_use]
-    pub fn unpack_failed(names: impl Iterator<Item = RefName>, why: &str) -> Self {
-        let references = names.map(|name| (name, Some("unpacker error".to_owned()))).collect();
-        Self { unpack: Some(why.to_owned()), references }
+    pub fn unpack_failed(names: impl Iterator<Item = RefName>, reason: &str) -> Self {
+        let refs = names.map(|name| (name, Some("unpacker error".to_owned()))).collect();
+        Self { unpack: Some(reason.to_owned()), refs }
     }
 
-    /// Every reference is refused for the same reason.
+    /// Builds a report that rejects every ref for the same reason.
     #[must_use]
-    pub fn refused(names: impl Iterator<Item = RefName>, why: &str) -> Self {
-        Self { unpack: None, references: names.map(|name| (name, Some(why.to_owned()))).collect() }
+    pub fn rejected(names: impl Iterator<Item = RefName>, reason: &str) -> Self {
+        Self { unpack: None, refs: names.map(|name| (name, Some(reason.to_owned()))).collect() }
     }
 
-    /// The end of the answer: the report, as the client wants it.
+    /// Encodes the end of the response according to the client's capabilities.
     #[must_use]
-    pub fn encode(&self, wishes: Wishes) -> Bytes {
-        let mut answer = BytesMut::new();
-        if wishes.report {
+    pub fn encode(&self, capabilities: Capabilities) -> Bytes {
+        let mut response = BytesMut::new();
+        if capabilities.report {
             let lines = self.lines();
-            if wishes.side_band {
-                lines.chunks(BAND).for_each(|chunk| band(&mut answer, 1, chunk));
+            if capabilities.side_band {
+                lines.chunks(MAX_BAND_PAYLOAD).for_each(|chunk| encode_band(&mut response, 1, chunk));
             } else {
-                answer.extend_from_slice(&lines);
+                response.extend_from_slice(&lines);
             }
         }
-        if wishes.side_band || answer.is_empty() {
-            flush(&mut answer);
+        if capabilities.side_band || response.is_empty() {
+            flush(&mut response);
         }
-        answer.freeze()
+        response.freeze()
     }
 
     fn lines(&self) -> BytesMut {
         let mut lines = BytesMut::new();
-        let unpack = self.unpack.as_deref().map_or("ok".to_owned(), sentence);
+        let unpack = self.unpack.as_deref().map_or("ok".to_owned(), sanitize_reason);
         encode(&mut lines, format!("unpack {unpack}\n").as_bytes());
-        for (name, refused) in &self.references {
+        for (name, rejected) in &self.refs {
             let mut line = BytesMut::new();
-            line.extend_from_slice(if refused.is_some() { b"ng " } else { b"ok " });
-            // A name comes from a packet of the client's: it fits in one, if a sentence need not.
-            line.extend_from_slice(&name.0[..name.0.len().min(BAND - LONGEST - 8)]);
-            if let Some(why) = refused {
+            line.extend_from_slice(if rejected.is_some() { b"ng " } else { b"ok " });
+            // The name fitted in the client's packet, but may not fit together with a reason.
+            line.extend_from_slice(&name.0[..name.0.len().min(MAX_BAND_PAYLOAD - MAX_REASON_BYTES - 8)]);
+            if let Some(reason) = rejected {
                 line.extend_from_slice(b" ");
-                line.extend_from_slice(sentence(why).as_bytes());
+                line.extend_from_slice(sanitize_reason(reason).as_bytes());
             }
             line.extend_from_slice(b"\n");
             encode(&mut lines, &line);
@@ -75,36 +75,37 @@ impl Report {
     }
 }
 
-/// One line, and not a long one.
-fn sentence(why: &str) -> String {
-    why.trim().chars().map(|one| if one.is_control() { ' ' } else { one }).take(LONGEST / 4).collect()
+/// Truncates a reason to one short line.
+fn sanitize_reason(reason: &str) -> String {
+    reason.trim().chars().map(|ch| if ch.is_control() { ' ' } else { ch }).take(MAX_REASON_BYTES / 4).collect()
 }
 
-fn band(to: &mut BytesMut, number: u8, payload: &[u8]) {
+fn encode_band(out: &mut BytesMut, number: u8, payload: &[u8]) {
     let mut packet = BytesMut::with_capacity(payload.len() + 1);
     packet.extend_from_slice(&[number]);
     packet.extend_from_slice(payload);
-    encode(to, &packet);
+    encode(out, &packet);
 }
 
-/// Encodes an error message for the side band, if the client has one. As in git, `quiet` does not suppress errors.
+/// Encodes an error message for the side band, if the client has one. As in git, `quiet` does not
+/// suppress errors.
 #[must_use]
-pub fn words(text: &str, wishes: Wishes) -> Option<Bytes> {
-    if !wishes.side_band {
+pub fn side_band_message(text: &str, capabilities: Capabilities) -> Option<Bytes> {
+    if !capabilities.side_band {
         return None;
     }
     let mut packet = BytesMut::new();
     for line in text.lines() {
-        let line: String = line.chars().filter(|one| !one.is_control()).take(BAND / 8).collect();
-        band(&mut packet, 2, format!("{line}\n").as_bytes());
+        let line: String = line.chars().filter(|ch| !ch.is_control()).take(MAX_BAND_PAYLOAD / 8).collect();
+        encode_band(&mut packet, 2, format!("{line}\n").as_bytes());
     }
     (!packet.is_empty()).then(|| packet.freeze())
 }
 
-/// A packet that says nothing, so that nobody on the way takes the connection for dead.
+/// Returns an empty side-band packet that keeps the connection from timing out.
 #[must_use]
-pub fn alive(wishes: Wishes) -> Option<Bytes> {
-    wishes.side_band.then(|| Bytes::from_static(b"0005\x01"))
+pub fn keepalive(capabilities: Capabilities) -> Option<Bytes> {
+    capabilities.side_band.then(|| Bytes::from_static(b"0005\x01"))
 }
 
 #[cfg(test)]
@@ -112,21 +113,21 @@ mod tests {
     use super::super::pktline::{Packet, decode};
     use super::*;
 
-    fn wishes(report: bool, side_band: bool) -> Wishes {
-        Wishes { report, side_band, ..Wishes::default() }
+    fn capabilities(report: bool, side_band: bool) -> Capabilities {
+        Capabilities { report, side_band, ..Capabilities::default() }
     }
 
     fn name(text: &str) -> RefName {
         RefName(text.as_bytes().to_vec())
     }
 
-    fn report() -> Report {
-        let references =
+    fn report() -> StatusReport {
+        let refs =
             vec![(name("refs/heads/a"), None), (name("refs/heads/b"), Some("stale\ninfo".into()))];
-        Report { unpack: None, references }
+        StatusReport { unpack: None, refs }
     }
 
-    /// Each packet's payload; of a flush, `0000`.
+    /// Returns each packet's payload, with `0000` for a flush.
     fn payloads(text: &[u8]) -> Vec<Vec<u8>> {
         let mut buffer = BytesMut::from(text);
         let packets: Vec<_> = std::iter::from_fn(|| decode(&mut buffer).unwrap()).collect();
@@ -141,47 +142,47 @@ mod tests {
     const LINES: [&str; 4] = ["unpack ok\n", "ok refs/heads/a\n", "ng refs/heads/b stale info\n", "0000"];
 
     #[test]
-    fn the_report_says_of_each_reference_how_it_ended() {
+    fn reports_status_of_each_ref() {
         assert_eq!(
-            payloads(&report().encode(wishes(true, false))),
+            payloads(&report().encode(capabilities(true, false))),
             LINES.map(|line| line.as_bytes().to_vec())
         );
-        let failed = Report::unpack_failed([name("refs/heads/a")].into_iter(), "index-pack abnormal exit");
-        let said = payloads(&failed.encode(wishes(true, false)));
-        assert_eq!(said[0], b"unpack index-pack abnormal exit\n");
-        assert_eq!(said[1], b"ng refs/heads/a unpacker error\n");
+        let failed = StatusReport::unpack_failed([name("refs/heads/a")].into_iter(), "index-pack abnormal exit");
+        let packets = payloads(&failed.encode(capabilities(true, false)));
+        assert_eq!(packets[0], b"unpack index-pack abnormal exit\n");
+        assert_eq!(packets[1], b"ng refs/heads/a unpacker error\n");
     }
 
     #[test]
-    fn in_a_band_the_same_report_is_wrapped_and_closed_by_a_flush_of_its_own() {
-        let said = payloads(&report().encode(wishes(true, true)));
-        assert_eq!(said.len(), 2);
-        assert_eq!((said[0][0], said[1].as_slice()), (1, &b"0000"[..]));
-        assert_eq!(payloads(&said[0][1..]), LINES.map(|line| line.as_bytes().to_vec()));
+    fn side_band_wraps_report_and_adds_flush() {
+        let packets = payloads(&report().encode(capabilities(true, true)));
+        assert_eq!(packets.len(), 2);
+        assert_eq!((packets[0][0], packets[1].as_slice()), (1, &b"0000"[..]));
+        assert_eq!(payloads(&packets[0][1..]), LINES.map(|line| line.as_bytes().to_vec()));
     }
 
     #[test]
-    fn a_long_report_is_cut_into_packets_that_may_be() {
-        let references = (0..5_000).map(|number| (name(&format!("refs/heads/{number:030}")), None)).collect();
-        let many = Report { unpack: None, references };
-        let said = payloads(&many.encode(wishes(true, true)));
-        assert!(said.len() > 3 && said.iter().all(|packet| packet.len() <= MOST - 4));
-        let inner: Vec<u8> = said[..said.len() - 1].iter().flat_map(|packet| packet[1..].to_vec()).collect();
+    fn splits_long_report_into_valid_packets() {
+        let refs = (0..5_000).map(|number| (name(&format!("refs/heads/{number:030}")), None)).collect();
+        let many = StatusReport { unpack: None, refs };
+        let packets = payloads(&many.encode(capabilities(true, true)));
+        assert!(packets.len() > 3 && packets.iter().all(|packet| packet.len() <= MAX_PACKET_SIZE - 4));
+        let inner: Vec<u8> = packets[..packets.len() - 1].iter().flat_map(|packet| packet[1..].to_vec()).collect();
         assert_eq!(payloads(&inner).len(), 5_002);
     }
 
     #[test]
-    fn an_answer_is_never_empty() {
+    fn response_is_never_empty() {
         for (report_wanted, side_band) in [(false, false), (false, true), (true, false), (true, true)] {
-            assert!(!report().encode(wishes(report_wanted, side_band)).is_empty());
+            assert!(!report().encode(capabilities(report_wanted, side_band)).is_empty());
         }
-        assert_eq!(report().encode(wishes(false, false)), "0000");
+        assert_eq!(report().encode(capabilities(false, false)), "0000");
     }
 
     #[test]
     fn error_messages_need_a_side_band() {
-        assert_eq!(words("one\ntwo", wishes(true, true)).unwrap(), "0009\x02one\n0009\x02two\n");
-        assert_eq!(words("one", wishes(true, false)), None);
-        assert_eq!(alive(wishes(true, false)), None);
+        assert_eq!(side_band_message("one\ntwo", capabilities(true, true)).unwrap(), "0009\x02one\n0009\x02two\n");
+        assert_eq!(side_band_message("one", capabilities(true, false)), None);
+        assert_eq!(keepalive(capabilities(true, false)), None);
     }
 }

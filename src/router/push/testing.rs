@@ -1,25 +1,26 @@
-//! A fleet for the tests of pushes and of settling: real SQL, real calls, agents whose copies are lists in memory.
+//! A test fleet for pushes and push recovery, with a real database, real RPCs and in-memory agents.
 //!
-//! They keep the promises that agents make: epochs, fences, votes, what is prepared ends. Objects they take and forget.
+//! The fake agents implement epochs, fences, votes and prepared transactions. They discard the
+//! objects that they receive.
 
-use super::{Pushing, Settings};
-use crate::database::pushes::{self, Open, Opened, Opening};
-use crate::database::scratch::Scratch;
+use super::{PushCoordinator, PushSettings};
+use crate::database::pushes::{self, OpenPush, OpenOutcome, OpenPushRequest};
+use crate::database::scratch::ScratchDatabase;
 use crate::database::{Database, fileservers, repositories};
-use crate::fleet::Agents;
-use crate::model::chance::Chance;
-use crate::model::checksum::{Checksum, ChecksumKey, Target};
-use crate::model::contents::EpochsAnswer;
+use crate::fleet::AgentClient;
+use crate::model::rng::Rng;
+use crate::model::checksum::{Checksum, ChecksumKey, RefTarget};
+use crate::model::contents::EpochsResponse;
 use crate::model::fleet::{Health, ObjectFormat, Repository};
-use crate::model::grant::{Enrolment, GRANT_HEADER, Grant, Part, Role};
+use crate::model::grant::{Credentials, GRANT_HEADER, Grant, Component, Role};
 use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::push::{Listing, after};
+use crate::model::push::{RefListing, checksum_after};
 use crate::model::wire::push::{
-    Command, FenceAnswer, FenceRequest, FinishAnswer, FinishRequest, IngestAnswer, IngestRequest,
-    PrepareRequest, Ready, RefName, Vote,
+    RefCommand, FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest,
+    PrepareRequest, IngestResult, RefName, Vote,
 };
-use crate::model::wire::{Line, Refusal, RefusalCode};
-use crate::queue::Nudge;
+use crate::model::wire::{StreamMessage, RpcError, RpcErrorCode};
+use crate::queue::ReconcileTrigger;
 use crate::shutdown::Shutdown;
 use crate::telemetry::PushMetrics;
 use axum::Router;
@@ -36,7 +37,7 @@ use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 use tokio::task::JoinSet;
 
-mod bring;
+mod catch_up;
 
 const SECRET: [u8; 32] = [9; 32];
 
@@ -52,70 +53,71 @@ pub(crate) fn name(text: &str) -> RefName {
     RefName(text.as_bytes().to_vec())
 }
 
-/// One copy.
-pub(crate) struct Copy {
-    pub(crate) listing: Listing,
+/// An in-memory replica.
+pub(crate) struct FakeReplica {
+    pub(crate) listing: RefListing,
     pub(crate) journal: i64,
     pub(crate) fence: i64,
-    prepared: Option<(String, i64, i64, Vec<Command>)>,
+    prepared: Option<(String, i64, i64, Vec<RefCommand>)>,
     pub(crate) ingests: BTreeSet<String>,
 }
 
-/// All copies by fileserver, and what is wrong with agents, as `fs-1 prepare`: they do it and do not say so
-/// (`… unheard`), refuse it (`… refused`), never answer (`… silent`), or only speak (`bring stuck`).
+/// All replicas by fileserver, and injected faults such as `fs-1 prepare refused`. With `unheard`
+/// the agent performs the call but returns an error. `refused` rejects the call, `silent` never
+/// responds, and `bring stuck` sends progress lines without advancing.
 #[derive(Default)]
-pub(crate) struct Disks {
-    pub(crate) copies: BTreeMap<String, Copy>,
-    pub(crate) troubles: BTreeSet<String>,
+pub(crate) struct FakeDisks {
+    pub(crate) replicas: BTreeMap<String, FakeReplica>,
+    pub(crate) faults: BTreeSet<String>,
     pub(crate) bytes: BTreeMap<String, usize>,
     next: u64,
 }
 
-type Shared = Arc<Mutex<Disks>>;
+type SharedDisks = Arc<Mutex<FakeDisks>>;
 
-impl Disks {
-    /// Brings every copy to what is definitive, as resync does, and ends all troubles.
-    pub(crate) fn heal(&mut self, definitive: Option<Checksum>) {
-        self.troubles.clear();
-        let good = self.copies.values().find(|copy| Some(sum(&copy.listing)) == definitive);
-        let good = good.unwrap().listing.clone();
-        for copy in self.copies.values_mut() {
-            copy.listing = good.clone();
-            copy.prepared = None;
+impl FakeDisks {
+    /// Resets every replica to the authoritative refs, as a resync would, and clears all faults.
+    pub(crate) fn heal(&mut self, authoritative: Option<Checksum>) {
+        self.faults.clear();
+        let healthy = self.replicas.values().find(|replica| Some(checksum_of(&replica.listing)) == authoritative);
+        let healthy = healthy.unwrap().listing.clone();
+        for replica in self.replicas.values_mut() {
+            replica.listing = healthy.clone();
+            replica.prepared = None;
         }
     }
 }
 
 #[derive(Clone)]
-struct Agent {
+struct FakeAgent {
     name: String,
-    disks: Shared,
+    disks: SharedDisks,
 }
 
-pub(crate) struct Fleet {
-    pub(crate) scratch: Scratch,
+pub(crate) struct TestFleet {
+    pub(crate) scratch: ScratchDatabase,
     pub(crate) repository: Repository,
-    pub(crate) disks: Shared,
+    pub(crate) disks: SharedDisks,
     pub(crate) ids: Vec<FileserverId>,
-    pub(crate) pushing: Arc<Pushing>,
+    pub(crate) coordinator: Arc<PushCoordinator>,
     _running: JoinSet<()>,
 }
 
-/// What every copy has at first.
-fn listing() -> Listing {
-    let references = BTreeMap::from([(name("refs/heads/main"), Target::Object(oid('a')))]);
-    Listing { head: Target::Symbolic("refs/heads/main".to_owned()), references }
+/// Returns the initial refs of every replica.
+fn listing() -> RefListing {
+    let references = BTreeMap::from([(name("refs/heads/main"), RefTarget::Object(oid('a')))]);
+    RefListing { head: RefTarget::Symbolic("refs/heads/main".to_owned()), refs: references }
 }
 
-/// So many fileservers, each with a copy.
-pub(crate) async fn fleet(scratch: Scratch, many: u8) -> Fleet {
-    let disks = Shared::default();
+/// Starts the given number of fileservers, each with one replica.
+pub(crate) async fn fleet(scratch: ScratchDatabase, count: u8) -> TestFleet {
+    let disks = SharedDisks::default();
     let (mut running, mut ids) = (JoinSet::new(), Vec::new());
-    for number in 1..=many {
-        let agent = Agent { name: format!("fs-{number}"), disks: Arc::clone(&disks) };
-        let copy =
-            Copy { listing: listing(), journal: 1, fence: 0, prepared: None, ingests: BTreeSet::new() };
-        disks.lock().unwrap().copies.insert(agent.name.clone(), copy);
+    for number in 1..=count {
+        let agent = FakeAgent { name: format!("fs-{number}"), disks: Arc::clone(&disks) };
+        let replica =
+            FakeReplica { listing: listing(), journal: 1, fence: 0, prepared: None, ingests: BTreeSet::new() };
+        disks.lock().unwrap().replicas.insert(agent.name.clone(), replica);
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}", listener.local_addr().unwrap());
         ids.push(fileserver(scratch.database(), number, &url).await);
@@ -123,15 +125,15 @@ pub(crate) async fn fleet(scratch: Scratch, many: u8) -> Fleet {
     }
     let db = scratch.database();
     let import =
-        repositories::plan_import(db, "a/b", ObjectFormat::Sha1, many.into(), 10, &ids).await.unwrap();
+        repositories::plan_import(db, "a/b", ObjectFormat::Sha1, count.into(), 10, &ids).await.unwrap();
     let holders: Vec<_> = ids.iter().map(|id| (*id, 100)).collect();
-    let sum = listing().checksum(&checksum_key(), ObjectFormat::Sha1);
-    let repository = repositories::finish_import(db, import.id, &sum, &holders).await.unwrap();
-    let pushing = Arc::new(pushing(db.clone()));
-    Fleet { scratch, repository, disks, ids, pushing, _running: running }
+    let initial_checksum = listing().checksum(&checksum_key(), ObjectFormat::Sha1);
+    let repository = repositories::finish_import(db, import.id, &initial_checksum, &holders).await.unwrap();
+    let coordinator = Arc::new(coordinator(db.clone()));
+    TestFleet { scratch, repository, disks, ids, coordinator, _running: running }
 }
 
-fn routes(agent: Agent) -> Router {
+fn routes(agent: FakeAgent) -> Router {
     Router::new()
         .route("/v1/repositories/{id}/references", get(references))
         .route("/v1/repositories/{id}/pushes", post(ingest))
@@ -141,81 +143,81 @@ fn routes(agent: Agent) -> Router {
         )
         .route("/v1/repositories/{id}/pushes/{ingest}/prepare", post(prepare))
         .route("/v1/repositories/{id}/pushes/{ingest}/finish", post(finish))
-        .route("/v1/repositories/{id}/pushes/{ingest}", delete(forget))
+        .route("/v1/repositories/{id}/pushes/{ingest}", delete(drop_ingest))
         .route("/v1/repositories/{id}/fence", post(fence))
         .route("/v1/repositories/{id}/epochs", get(epochs))
-        .route("/v1/repositories/{id}/bring", post(bring::bring))
+        .route("/v1/repositories/{id}/bring", post(catch_up::handle_catch_up))
         .with_state(agent)
 }
 
 pub(crate) async fn fileserver(db: &Database, number: u8, url: &str) -> FileserverId {
     let name = format!("fs-{number}");
     let public_key = base64::engine::general_purpose::STANDARD.encode([number; 32]);
-    let part = Part { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
-    let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &part).await.unwrap();
+    let component = Component { id: name.clone(), name: name.clone(), role: Role::Agent, public_key };
+    let id = fileservers::add(db, &name, &format!("rack-{number}"), url, &component).await.unwrap();
     let health = Health::Online;
     let verdict =
-        fileservers::Verdict { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None };
-    fileservers::record_verdicts(db, &[verdict]).await.unwrap();
+        fileservers::HealthAssessment { id, health, health_since: 1, offline_ms: 0, counts: true, empty_since: None };
+    fileservers::record_assessments(db, &[verdict]).await.unwrap();
     id
 }
 
-/// Calls to agents, as the router makes them.
-pub(crate) fn agents() -> Agents {
+/// Returns an agent client with router credentials.
+pub(crate) fn agents() -> AgentClient {
     let base64 = base64::engine::general_purpose::STANDARD;
     let key = ed25519_dalek::SigningKey::from_bytes(&SECRET);
     let public_key = base64.encode(key.verifying_key().to_bytes());
-    let part = Part { id: "r".into(), name: "r".into(), role: Role::Router, public_key };
+    let component = Component { id: "r".into(), name: "r".into(), role: Role::Router, public_key };
     let secret_key = base64.encode(SECRET);
-    let enrolment = Enrolment { fleet: "fleet".into(), part, secret_key, parts: vec![], checksum_key: None };
-    Agents::new(&enrolment).unwrap()
+    let credentials = Credentials { fleet: "fleet".into(), component, secret_key, components: vec![], checksum_key: None };
+    AgentClient::new(&credentials).unwrap()
 }
 
-pub(crate) fn pushing(database: Database) -> Pushing {
-    let settings = Settings {
-        references: 1_000,
-        largest: 1 << 20,
-        line: Duration::from_secs(4),
-        stall: Duration::from_millis(300),
-        call: Duration::from_secs(2),
-        patience: Duration::from_secs(1),
-        alive: Duration::from_millis(50),
-        outcome: Duration::from_secs(10),
-        ..Settings::default()
+pub(crate) fn coordinator(database: Database) -> PushCoordinator {
+    let settings = PushSettings {
+        max_ref_updates: 1_000,
+        max_pack_size: 1 << 20,
+        queue_timeout: Duration::from_secs(4),
+        stall_timeout: Duration::from_millis(300),
+        rpc_timeout: Duration::from_secs(2),
+        straggler_timeout: Duration::from_secs(1),
+        keepalive_interval: Duration::from_millis(50),
+        record_timeout: Duration::from_secs(10),
+        ..PushSettings::default()
     };
-    Pushing {
+    PushCoordinator {
         database,
         agents: agents(),
         checksum_key: checksum_key(),
         router: "r".into(),
         settings,
-        judge: None,
-        nudge: Nudge::new(),
-        names: OnceLock::new(),
-        views: OnceLock::new(),
+        pre_receive_hook: None,
+        reconcile_trigger: ReconcileTrigger::new(),
+        route_cache: OnceLock::new(),
+        health_tracker: OnceLock::new(),
         metrics: PushMetrics::default(),
-        chance: Arc::new(Chance::new(1)),
+        rng: Arc::new(Rng::new(1)),
         tasks: Shutdown::new(),
     }
 }
 
-impl Fleet {
+impl TestFleet {
     pub(crate) fn db(&self) -> &Database {
         self.scratch.database()
     }
 
-    pub(crate) fn trouble(&self, what: &str) {
-        self.disks.lock().unwrap().troubles.insert(what.to_owned());
+    pub(crate) fn inject_fault(&self, call: &str) {
+        self.disks.lock().unwrap().faults.insert(call.to_owned());
     }
 
-    /// What a reference is on each copy.
-    pub(crate) fn on_disks(&self, reference: &str) -> Vec<Option<char>> {
+    /// Returns the first digit of a ref's value on each replica.
+    pub(crate) fn ref_on_replicas(&self, reference: &str) -> Vec<Option<char>> {
         let disks = self.disks.lock().unwrap();
-        let first = |copy: &Copy| match copy.listing.get(&name(reference)) {
-            Some(Target::Object(oid)) => oid.chars().next(),
+        let first = |replica: &FakeReplica| match replica.listing.get(&name(reference)) {
+            Some(RefTarget::Object(oid)) => oid.chars().next(),
             _ => None,
         };
-        disks.copies.values().map(first).collect()
+        disks.replicas.values().map(first).collect()
     }
 
     pub(crate) async fn in_sync(&self) -> Vec<bool> {
@@ -223,15 +225,15 @@ impl Fleet {
         all.into_iter().map(|replica| replica.in_sync).collect()
     }
 
-    pub(crate) async fn now(&self) -> Repository {
+    pub(crate) async fn current_repository(&self) -> Repository {
         repositories::by_ids(self.db(), &[self.repository.id]).await.unwrap().pop().unwrap()
     }
 
-    /// Opens a push of a router that does nothing more; its lease is over at once if it is `dead`.
-    pub(crate) async fn left_open(&self, commands: &[Command], dead: bool) -> Open {
-        let base = self.now().await;
-        let new = after(&checksum_key(), &base.checksum.unwrap(), commands).unwrap();
-        let ask = Opening {
+    /// Opens a push and abandons it. With `dead`, its lease has already expired.
+    pub(crate) async fn abandon_push(&self, commands: &[RefCommand], dead: bool) -> OpenPush {
+        let base = self.current_repository().await;
+        let new = checksum_after(&checksum_key(), &base.checksum.unwrap(), commands).unwrap();
+        let request = OpenPushRequest {
             repository: base.id,
             router: "gone",
             base_version: base.version,
@@ -239,87 +241,87 @@ impl Fleet {
             new,
             ready: &self.ids,
             lease_ms: if dead { -1 } else { 60_000 },
-            above: 0,
+            min_epoch: 0,
         };
-        match pushes::open(self.db(), &ask).await.unwrap() {
-            Opened::Open(open) => open,
+        match pushes::open(self.db(), &request).await.unwrap() {
+            OpenOutcome::Open(open) => open,
             other => panic!("{other:?}"),
         }
     }
 
-    /// What a copy has after these commands, as if it had committed them.
-    pub(crate) fn done_on(&self, number: usize, commands: &[Command]) {
+    /// Applies commands to one replica as if it had committed them.
+    pub(crate) fn commit_on(&self, number: usize, commands: &[RefCommand]) {
         let mut disks = self.disks.lock().unwrap();
-        let copy = disks.copies.get_mut(&format!("fs-{number}")).unwrap();
-        copy.listing.apply(commands);
-        copy.journal += 1;
+        let replica = disks.replicas.get_mut(&format!("fs-{number}")).unwrap();
+        replica.listing.apply(commands);
+        replica.journal += 1;
     }
 }
 
-impl Agent {
-    /// What the trouble with a call is, if there is one.
-    fn trouble(&self, what: &str) -> Option<&'static str> {
+impl FakeAgent {
+    /// Returns the fault injected for a call, if any.
+    fn fault_for(&self, call: &str) -> Option<&'static str> {
         let disks = self.disks.lock().unwrap();
         let kinds = ["unheard", "refused", "silent", "stuck"];
-        kinds.into_iter().find(|kind| disks.troubles.contains(&format!("{} {what} {kind}", self.name)))
+        kinds.into_iter().find(|kind| disks.faults.contains(&format!("{} {call} {kind}", self.name)))
     }
 
-    fn with<T>(&self, change: impl FnOnce(&mut Copy) -> T) -> T {
-        change(self.disks.lock().unwrap().copies.get_mut(&self.name).unwrap())
+    fn with_replica<T>(&self, change: impl FnOnce(&mut FakeReplica) -> T) -> T {
+        change(self.disks.lock().unwrap().replicas.get_mut(&self.name).unwrap())
     }
 
-    /// Does a call, or not, and answers it, or not.
-    async fn act(&self, what: &str, work: impl FnOnce(&mut Copy) -> Response) -> Response {
-        match self.trouble(what) {
-            None => self.with(work),
-            Some("refused") => refuse(RefusalCode::Rejected),
+    /// Handles a call, applying any injected fault.
+    async fn handle(&self, call: &str, work: impl FnOnce(&mut FakeReplica) -> Response) -> Response {
+        match self.fault_for(call) {
+            None => self.with_replica(work),
+            Some("refused") => reject(RpcErrorCode::Rejected),
             Some("silent") => std::future::pending().await,
             Some(_) => {
-                self.with(work);
-                refuse(RefusalCode::Failed)
+                self.with_replica(work);
+                reject(RpcErrorCode::Failed)
             }
         }
     }
 }
 
-fn sum(listing: &Listing) -> Checksum {
+fn checksum_of(listing: &RefListing) -> Checksum {
     listing.checksum(&checksum_key(), ObjectFormat::Sha1)
 }
 
-fn refuse(code: RefusalCode) -> Response {
-    (StatusCode::CONFLICT, axum::Json(Refusal::new(code, format!("refused: {code}")))).into_response()
+fn reject(code: RpcErrorCode) -> Response {
+    (StatusCode::CONFLICT, axum::Json(RpcError::new(code, format!("refused: {code}")))).into_response()
 }
 
-fn line<T: serde::Serialize + Clone>(done: &T) -> Response {
-    format!("{}\n", serde_json::to_string(&Line::Done(done.clone())).unwrap()).into_response()
+fn done_line<T: serde::Serialize + Clone>(done: &T) -> Response {
+    format!("{}\n", serde_json::to_string(&StreamMessage::Done(done.clone())).unwrap()).into_response()
 }
 
 fn grant(headers: &HeaderMap) -> Grant {
     let key = ed25519_dalek::SigningKey::from_bytes(&SECRET).verifying_key();
-    Grant::open(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap()
+    Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |_| Some(key)).unwrap()
 }
 
-fn show(target: &Target) -> String {
+fn format_target(target: &RefTarget) -> String {
     match target {
-        Target::Object(oid) => oid.clone(),
-        Target::Symbolic(to) => format!("ref:{to}"),
+        RefTarget::Object(oid) => oid.clone(),
+        RefTarget::Symbolic(to) => format!("ref:{to}"),
     }
 }
 
-async fn references(State(agent): State<Agent>) -> Response {
+async fn references(State(agent): State<FakeAgent>) -> Response {
     agent
-        .act("references", |copy| {
-            let mut text = format!("HEAD {}\n", show(&copy.listing.head));
-            for (name, target) in &copy.listing.references {
-                let _ = writeln!(text, "{} {name}", show(target));
+        .handle("references", |replica| {
+            let mut text = format!("HEAD {}\n", format_target(&replica.listing.head));
+            for (name, target) in &replica.listing.refs {
+                let _ = writeln!(text, "{} {name}", format_target(target));
             }
             text.into_response()
         })
         .await
 }
 
-async fn ingest(State(agent): State<Agent>, axum::Json(ask): axum::Json<IngestRequest>) -> Response {
-    assert!(!ask.commands.is_empty());
+async fn ingest(State(agent): State<FakeAgent>, axum::Json(request): axum::Json<IngestRequest>) -> Response {
+    assert!(!request.commands.is_empty());
     let number = {
         let mut disks = agent.disks.lock().unwrap();
         disks.next += 1;
@@ -327,108 +329,108 @@ async fn ingest(State(agent): State<Agent>, axum::Json(ask): axum::Json<IngestRe
     };
     let ingest = format!("i{number}");
     agent
-        .act("ingest", |copy| {
-            copy.ingests.insert(ingest.clone());
-            axum::Json(IngestAnswer { ingest, pushed: copy.fence }).into_response()
+        .handle("ingest", |replica| {
+            replica.ingests.insert(ingest.clone());
+            axum::Json(IngestResponse { ingest, pushed: replica.fence }).into_response()
         })
         .await
 }
 
-async fn pack(State(agent): State<Agent>, Path((_, ingest)): Path<(i64, String)>, body: Body) -> Response {
-    if agent.trouble("pack") == Some("silent") {
+async fn pack(State(agent): State<FakeAgent>, Path((_, ingest)): Path<(i64, String)>, body: Body) -> Response {
+    if agent.fault_for("pack") == Some("silent") {
         return std::future::pending().await;
     }
     let (mut stream, mut bytes) = (body.into_data_stream(), 0);
     while let Some(chunk) = stream.next().await {
-        let Ok(chunk) = chunk else { return refuse(RefusalCode::Cancelled) };
+        let Ok(chunk) = chunk else { return reject(RpcErrorCode::Cancelled) };
         bytes += chunk.len();
     }
     agent.disks.lock().unwrap().bytes.insert(agent.name.clone(), bytes);
     let bytes = i64::try_from(bytes).unwrap();
     agent
-        .act("pack", |copy| {
-            if copy.ingests.contains(&ingest) {
-                line(&Ready { bytes, objects: 1, unfit: Vec::new() })
+        .handle("pack", |replica| {
+            if replica.ingests.contains(&ingest) {
+                done_line(&IngestResult { bytes, objects: 1, rejected: Vec::new() })
             } else {
-                refuse(RefusalCode::NotFound)
+                reject(RpcErrorCode::NotFound)
             }
         })
         .await
 }
 
 async fn prepare(
-    State(agent): State<Agent>,
+    State(agent): State<FakeAgent>,
     Path((_, ingest)): Path<(i64, String)>,
     headers: HeaderMap,
-    axum::Json(ask): axum::Json<PrepareRequest>,
+    axum::Json(request): axum::Json<PrepareRequest>,
 ) -> Response {
     let epoch = grant(&headers).epoch.unwrap();
     agent
-        .act("prepare", |copy| {
-            if epoch <= copy.fence {
-                return refuse(RefusalCode::OldEpoch);
+        .handle("prepare", |replica| {
+            if epoch <= replica.fence {
+                return reject(RpcErrorCode::StaleEpoch);
             }
-            if !copy.ingests.contains(&ingest) || copy.prepared.is_some() {
-                return refuse(RefusalCode::Busy);
+            if !replica.ingests.contains(&ingest) || replica.prepared.is_some() {
+                return reject(RpcErrorCode::Busy);
             }
-            let mut then = copy.listing.clone();
-            then.apply(&ask.commands);
-            let vote = Vote { before: sum(&copy.listing), after: sum(&then), journal_version: copy.journal };
-            copy.prepared = Some((ingest, epoch, ask.base_version, ask.commands));
+            let mut updated = replica.listing.clone();
+            updated.apply(&request.commands);
+            let vote = Vote { before: checksum_of(&replica.listing), after: checksum_of(&updated), journal_version: replica.journal };
+            replica.prepared = Some((ingest, epoch, request.base_version, request.commands));
             axum::Json(vote).into_response()
         })
         .await
 }
 
 async fn finish(
-    State(agent): State<Agent>,
+    State(agent): State<FakeAgent>,
     Path((_, ingest)): Path<(i64, String)>,
     headers: HeaderMap,
-    axum::Json(ask): axum::Json<FinishRequest>,
+    axum::Json(request): axum::Json<FinishRequest>,
 ) -> Response {
     let epoch = grant(&headers).epoch.unwrap();
     agent
-        .act("finish", |copy| {
-            let mine = copy.prepared.take_if(|(of, held, ..)| *of == ingest && *held == epoch);
-            let Some((_, _, base_version, commands)) = mine else { return refuse(RefusalCode::NotFound) };
-            copy.ingests.remove(&ingest);
-            if ask.commit {
-                copy.listing.apply(&commands);
-                copy.journal = base_version + 1;
+        .handle("finish", |replica| {
+            let prepared = replica.prepared.take_if(|(of, held, ..)| *of == ingest && *held == epoch);
+            let Some((_, _, base_version, commands)) = prepared else { return reject(RpcErrorCode::NotFound) };
+            replica.ingests.remove(&ingest);
+            if request.commit {
+                replica.listing.apply(&commands);
+                replica.journal = base_version + 1;
             }
-            let checksum = sum(&copy.listing);
-            axum::Json(FinishAnswer { committed: ask.commit, checksum, bytes: 70 }).into_response()
+            let checksum = checksum_of(&replica.listing);
+            axum::Json(FinishResponse { committed: request.commit, checksum, bytes: 70 }).into_response()
         })
         .await
 }
 
-async fn forget(State(agent): State<Agent>, Path((_, ingest)): Path<(i64, String)>) -> StatusCode {
-    agent.with(|copy| copy.ingests.remove(&ingest));
+async fn drop_ingest(State(agent): State<FakeAgent>, Path((_, ingest)): Path<(i64, String)>) -> StatusCode {
+    agent.with_replica(|replica| replica.ingests.remove(&ingest));
     StatusCode::NO_CONTENT
 }
 
 async fn fence(
-    State(agent): State<Agent>,
+    State(agent): State<FakeAgent>,
     headers: HeaderMap,
-    axum::Json(ask): axum::Json<FenceRequest>,
+    axum::Json(request): axum::Json<FenceRequest>,
 ) -> Response {
     let epoch = grant(&headers).epoch.unwrap();
     agent
-        .act("fence", |copy| {
-            if epoch <= copy.fence {
-                return refuse(RefusalCode::OldEpoch);
+        .handle("fence", |replica| {
+            if epoch <= replica.fence {
+                return reject(RpcErrorCode::StaleEpoch);
             }
-            copy.fence = copy.fence.max(ask.epoch);
-            copy.prepared = None;
-            let checksum = sum(&copy.listing);
-            axum::Json(FenceAnswer { checksum, journal_version: copy.journal }).into_response()
+            replica.fence = replica.fence.max(request.epoch);
+            replica.prepared = None;
+            let checksum = checksum_of(&replica.listing);
+            axum::Json(FenceResponse { checksum, journal_version: replica.journal }).into_response()
         })
         .await
 }
 
-async fn epochs(State(agent): State<Agent>) -> Response {
-    agent.with(|copy| axum::Json(EpochsAnswer { repair: 0, push: copy.fence }).into_response())
+async fn epochs(State(agent): State<FakeAgent>) -> Response {
+    agent.with_replica(|replica| axum::Json(EpochsResponse { repair: 0, push: replica.fence }).into_response())
 }
 
-/// The repository of every fleet here.
+/// ID of the test repository.
 pub(crate) const ID: RepositoryId = RepositoryId(1);

@@ -1,29 +1,29 @@
-//! What draws on the budget of retries, and what does not.
+//! Tests which failures spend the retry budget.
 
 use super::*;
 
-/// How many of 300 reads are served where the first copy does this: more than the reserve of retries lasts for.
-async fn served(first: Does, second: Does) -> usize {
-    let patient = Settings { patience: Duration::from_secs(3), ..settings() };
-    let all =
+/// Returns how many of 300 reads succeed, which is more than the retry budget covers.
+async fn served(first: AgentBehaviour, second: AgentBehaviour) -> usize {
+    let patient = RouterSettings { per_try_timeout: Duration::from_secs(3), ..settings() };
+    let fixture =
         Fixture::start(&[first, second], Authorizer::new(Some(Access::Read), None, None), patient).await;
     let mut served = 0;
     for _ in 0..300 {
-        let answer = all.fetch(vec![1]).await;
-        served += usize::from(told(answer).await.0 == StatusCode::OK);
+        let response = fixture.fetch(vec![1]).await;
+        served += usize::from(status_and_body(response).await.0 == StatusCode::OK);
     }
-    all.end().await;
+    fixture.close().await;
     served
 }
 
 #[tokio::test]
-async fn a_copy_that_lacks_something_spends_no_retries() {
-    assert_eq!(served(Does::Refuse(RefusalCode::NotFound), Does::Serve).await, 300);
-    assert_eq!(served(Does::LacksIt, Does::LacksIt).await, 300);
+async fn missing_replica_or_object_spends_no_retry_budget() {
+    assert_eq!(served(AgentBehaviour::Reject(RpcErrorCode::NotFound), AgentBehaviour::Serve).await, 300);
+    assert_eq!(served(AgentBehaviour::MissingObject, AgentBehaviour::MissingObject).await, 300);
 }
 
 #[tokio::test]
 async fn git_failures_spend_no_retry_budget() {
-    let fails = Does::GitFails(FailureKind::Other, 10);
+    let fails = AgentBehaviour::GitFails(FailureKind::Other, 10);
     assert_eq!(served(fails, fails).await, 300);
 }

@@ -1,6 +1,6 @@
-//! How long the loops take: evaluations, dispatch rounds, attempts. Each has buckets for what it is.
+//! Duration histograms for evaluations, dispatch rounds and attempts.
 
-use super::{Goal, Metrics, keep};
+use super::{GoalLabels, Metrics, register};
 use crate::telemetry::traces;
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::exemplar::HistogramWithExemplars;
@@ -8,71 +8,72 @@ use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::histogram::Histogram;
 use std::time::Duration;
 
-/// Bounds in seconds: a goal takes milliseconds on a small fleet, and may take its timeout.
-const EVALUATION: [f64; 9] = [0.005, 0.02, 0.1, 0.5, 2.0, 5.0, 10.0, 30.0, 120.0];
-/// A round is due every second, and takes 20 to 100 ms with a deep backlog.
-const ROUND: [f64; 9] = [0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 3.0, 10.0];
-/// From a look at a checksum to a copy of a repository of a terabyte.
-const ATTEMPT: [f64; 9] = [0.1, 0.5, 2.0, 10.0, 30.0, 120.0, 600.0, 3_600.0, 21_600.0];
+/// Buckets in seconds. An evaluation takes from milliseconds on a small fleet up to its timeout.
+const EVALUATION_BUCKETS: [f64; 9] = [0.005, 0.02, 0.1, 0.5, 2.0, 5.0, 10.0, 30.0, 120.0];
+/// Buckets in seconds. A round runs every second and takes 20 to 100 ms with a deep backlog.
+const DISPATCH_BUCKETS: [f64; 9] = [0.005, 0.02, 0.05, 0.1, 0.2, 0.5, 1.0, 3.0, 10.0];
+/// Buckets in seconds, ranging from a checksum to copying a terabyte repository.
+const ATTEMPT_BUCKETS: [f64; 9] = [0.1, 0.5, 2.0, 10.0, 30.0, 120.0, 600.0, 3_600.0, 21_600.0];
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByRepair {
+struct RepairLabels {
     repair: String,
 }
 
-/// With the number of one attempt, and its trace if that is sent, so that a slow one is found from a chart.
-type Attempts = HistogramWithExemplars<Vec<(&'static str, String)>>;
+/// Histogram whose exemplars carry the attempt ID and, if sampled, the trace ID, so that a chart
+/// links to a slow attempt.
+type AttemptHistogram = HistogramWithExemplars<Vec<(&'static str, String)>>;
 
-/// What the loops of one process take. Clones measure together.
+/// Loop durations of one process. Clones share the histograms.
 #[derive(Debug, Clone)]
 pub struct LoopMetrics {
-    evaluations: Family<Goal, Histogram, fn() -> Histogram>,
+    evaluations: Family<GoalLabels, Histogram, fn() -> Histogram>,
     rounds: Histogram,
-    attempts: Family<ByRepair, Attempts, fn() -> Attempts>,
+    attempts: Family<RepairLabels, AttemptHistogram, fn() -> AttemptHistogram>,
 }
 
 impl Default for LoopMetrics {
-    /// Those that nobody reads.
+    /// Creates unregistered histograms.
     fn default() -> Self {
         Self {
-            evaluations: Family::new_with_constructor(|| Histogram::new(EVALUATION)),
-            rounds: Histogram::new(ROUND),
-            attempts: Family::new_with_constructor(|| Attempts::new(ATTEMPT.into_iter())),
+            evaluations: Family::new_with_constructor(|| Histogram::new(EVALUATION_BUCKETS)),
+            rounds: Histogram::new(DISPATCH_BUCKETS),
+            attempts: Family::new_with_constructor(|| AttemptHistogram::new(ATTEMPT_BUCKETS.into_iter())),
         }
     }
 }
 
 impl LoopMetrics {
-    /// An evaluation ended, whatever it said.
-    pub fn evaluated(&self, goal: &str, took: Duration) {
-        self.evaluations.get_or_create(&Goal { goal: goal.into() }).observe(took.as_secs_f64());
+    /// Records the duration of an evaluation, regardless of its outcome.
+    pub fn evaluated(&self, goal: &str, elapsed: Duration) {
+        self.evaluations.get_or_create(&GoalLabels { goal: goal.into() }).observe(elapsed.as_secs_f64());
     }
 
-    /// A dispatch round ended.
-    pub fn dispatched(&self, took: Duration) {
-        self.rounds.observe(took.as_secs_f64());
+    /// Records the duration of a dispatch round.
+    pub fn dispatched(&self, elapsed: Duration) {
+        self.rounds.observe(elapsed.as_secs_f64());
     }
 
-    /// An attempt did what it was for; told within its span.
-    pub fn succeeded(&self, repair: &str, attempt: i64, took: Duration) {
-        let of = self.attempts.get_or_create(&ByRepair { repair: repair.into() });
-        let trace = traces::here().filter(|place| place.kept).map(|place| ("trace_id", place.trace_id()));
-        let found_by = [("attempt", attempt.to_string())].into_iter().chain(trace).collect();
-        of.observe(took.as_secs_f64(), Some(found_by), None);
+    /// Records the duration of a successful attempt. Call this inside the attempt's span.
+    pub fn succeeded(&self, repair: &str, attempt: i64, elapsed: Duration) {
+        let histogram = self.attempts.get_or_create(&RepairLabels { repair: repair.into() });
+        let trace = traces::here().filter(|context| context.sampled).map(|context| ("trace_id", context.trace_id()));
+        let exemplar = [("attempt", attempt.to_string())].into_iter().chain(trace).collect();
+        histogram.observe(elapsed.as_secs_f64(), Some(exemplar), None);
     }
 }
 
 impl Metrics {
-    /// Shows what these loops take, too.
+    /// Registers the loop histograms.
     #[must_use]
     pub fn with_loops(mut self, loops: &LoopMetrics) -> Self {
-        let to = &mut self.registry;
-        keep("evaluation_duration_seconds", "How long evaluations took", to, loops.evaluations.clone());
-        keep("dispatch_duration_seconds", "How long dispatch rounds took", to, loops.rounds.clone());
-        keep(
+        let registry = &mut self.registry;
+        register("evaluation_duration_seconds", "Duration of goal evaluations", registry, loops.evaluations.clone());
+        register("dispatch_duration_seconds", "Duration of dispatch rounds", registry, loops.rounds.clone());
+        register(
             "attempt_duration_seconds",
-            "How long attempts took that did what they were for",
-            to,
+            "Duration of successful attempts",
+            registry,
             loops.attempts.clone(),
         );
         self
@@ -84,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_slow_attempt_is_named_beside_its_bucket() {
+    fn attempt_id_is_exported_as_exemplar() {
         let loops = LoopMetrics::default();
         let metrics = Metrics::default().with_loops(&loops);
         loops.succeeded("resync", 815, Duration::from_secs(7));

@@ -1,6 +1,7 @@
-//! Metrics of pushes, apart from those of reads: a failing write path must not hide behind many reads.
+//! Push metrics. They are separate from read metrics so that read volume cannot hide a failing
+//! write path.
 
-use super::{ByOutcome, keep};
+use super::{OutcomeLabels, register};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -9,81 +10,83 @@ use prometheus_client::registry::Registry;
 use std::time::Duration;
 
 #[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
-struct ByVote {
+struct VoteLabels {
     vote: String,
 }
 
-/// What a router counts of its pushes. Clones count together.
+/// Push metrics of a router. Clones share the counters.
 #[derive(Debug, Clone)]
 pub struct PushMetrics {
-    ended: Family<ByOutcome, Counter>,
-    tries: Family<ByOutcome, Counter>,
-    votes: Family<ByVote, Counter>,
+    completed: Family<OutcomeLabels, Counter>,
+    uploads: Family<OutcomeLabels, Counter>,
+    votes: Family<VoteLabels, Counter>,
     quorum_missed: Counter,
     bytes: Counter,
-    seconds: Histogram,
+    duration: Histogram,
 }
 
 impl Default for PushMetrics {
-    /// Those that nobody reads.
+    /// Creates metrics that are not exported.
     fn default() -> Self {
         Self::new(&mut Registry::default())
     }
 }
 
 impl PushMetrics {
-    /// Those of a registry.
+    /// Creates the metrics and registers them.
     #[must_use]
-    pub fn new(to: &mut Registry) -> Self {
+    pub fn new(registry: &mut Registry) -> Self {
         Self {
-            ended: keep("pushes", "Pushes that ended, by how", to, <_>::default()),
-            tries: keep(
+            completed: register("pushes", "Completed pushes by outcome", registry, <_>::default()),
+            uploads: register(
                 "push_tries",
-                "Copies that were asked to take a push, by what came of it",
-                to,
+                "Pack uploads to individual replicas by outcome",
+                registry,
                 <_>::default(),
             ),
-            votes: keep("push_votes", "Votes of copies on pushes", to, <_>::default()),
-            quorum_missed: keep(
+            votes: register("push_votes", "Replica votes on pushes", registry, <_>::default()),
+            quorum_missed: register(
                 "push_quorum_misses",
-                "Pushes that too few copies could take, agreed on, or wrote",
-                to,
+                "Pushes that missed the quorum during upload, vote or commit",
+                registry,
                 <_>::default(),
             ),
-            bytes: keep("push_bytes", "Bytes of packs that were pushed", to, <_>::default()),
+            bytes: register("push_bytes", "Bytes of pushed packs", registry, <_>::default()),
             // From 10 ms to about 11 minutes.
-            seconds: keep(
+            duration: register(
                 "push_duration_seconds",
-                "How long pushes took, from the first byte to the report",
-                to,
+                "Push duration from the first byte to the status report",
+                registry,
                 Histogram::new(exponential_buckets(0.01, 4.0, 9)),
             ),
         }
     }
 
-    /// A push ended: committed, refused, unavailable, aborted or unknown.
-    pub fn ended(&self, outcome: &str, bytes: u64, took: Duration) {
-        self.ended.get_or_create(&ByOutcome { outcome: outcome.to_owned() }).inc();
+    /// Records a completed push. The outcome is `committed`, `refused`, `unavailable`, `aborted` or
+    /// `unknown`.
+    pub fn completed(&self, outcome: &str, bytes: u64, elapsed: Duration) {
+        self.completed.get_or_create(&OutcomeLabels { outcome: outcome.to_owned() }).inc();
         self.bytes.inc_by(bytes);
-        self.seconds.observe(took.as_secs_f64());
+        self.duration.observe(elapsed.as_secs_f64());
     }
 
-    /// A push did not begin: its client was told at once that it cannot be taken.
-    pub fn turned_away(&self, outcome: &str) {
-        self.ended.get_or_create(&ByOutcome { outcome: outcome.to_owned() }).inc();
+    /// Counts a push that was rejected before it started.
+    pub fn rejected_early(&self, outcome: &str) {
+        self.completed.get_or_create(&OutcomeLabels { outcome: outcome.to_owned() }).inc();
     }
 
-    /// One copy was asked to take a push's objects: ready, late, or how the call failed.
-    pub fn tried(&self, outcome: &str) {
-        self.tries.get_or_create(&ByOutcome { outcome: outcome.to_owned() }).inc();
+    /// Counts a pack upload to one replica. The outcome is `ready`, `late` or the RPC error label.
+    pub fn uploaded(&self, outcome: &str) {
+        self.uploads.get_or_create(&OutcomeLabels { outcome: outcome.to_owned() }).inc();
     }
 
-    /// So many votes were counted, strayed (not of the definitive checksum) or lost (none came).
+    /// Counts votes of one kind: `counted`, `strayed` (not the authoritative checksum) or `lost`
+    /// (no response).
     pub fn votes(&self, vote: &str, count: usize) {
-        self.votes.get_or_create(&ByVote { vote: vote.to_owned() }).inc_by(count as u64);
+        self.votes.get_or_create(&VoteLabels { vote: vote.to_owned() }).inc_by(count as u64);
     }
 
-    /// Too few could take it, agreed, or wrote it.
+    /// Counts a push that missed the quorum during upload, vote or commit.
     pub fn quorum_missed(&self) {
         self.quorum_missed.inc();
     }

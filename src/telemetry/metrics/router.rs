@@ -1,7 +1,8 @@
-//! What a router counts: of reads here, of pushes apart. Labels are words of ours; never a repository, nor a client.
+//! Router metrics for reads. Push metrics are in their own module. Label values are fixed and never
+//! name a repository or client.
 
 use super::pushes::PushMetrics;
-use super::{ByOutcome, Metrics, keep};
+use super::{OutcomeLabels, Metrics, register};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -9,107 +10,108 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::Registry;
 use std::time::Duration;
 
-/// Bounds of the time to the first byte, in seconds: an advertisement takes milliseconds, a failover seconds.
-const SECONDS: [f64; 11] = [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 5.0, 15.0];
+/// Time-to-first-byte buckets in seconds. An advertisement takes milliseconds and a failover takes
+/// seconds.
+const FIRST_BYTE_BUCKETS: [f64; 11] = [0.002, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 1.0, 2.5, 5.0, 15.0];
 
-/// What a router counts.
+/// Metrics of a router.
 #[derive(Debug)]
 pub struct RouterMetrics {
-    reads: Family<ByOutcome, Counter>,
-    tries: Family<ByOutcome, Counter>,
-    saved: Counter,
+    reads: Family<OutcomeLabels, Counter>,
+    attempts: Family<OutcomeLabels, Counter>,
+    failovers: Counter,
     bytes: Counter,
     first_byte: Histogram,
     running: Gauge,
     offline: Gauge,
-    without_sql: Gauge,
+    database_down: Gauge,
     pushes: PushMetrics,
 }
 
 impl RouterMetrics {
-    fn new(to: &mut Registry) -> Self {
+    fn new(registry: &mut Registry) -> Self {
         Self {
-            reads: keep("router_reads", "Reads that ended, by how", to, <_>::default()),
-            tries: keep("router_read_tries", "Tries of single copies, by how they went", to, <_>::default()),
-            saved: keep(
+            reads: register("router_reads", "Completed reads by outcome", registry, <_>::default()),
+            attempts: register("router_read_tries", "Read attempts on individual replicas by outcome", registry, <_>::default()),
+            failovers: register(
                 "router_reads_saved",
-                "Reads that another copy served than the one tried first",
-                to,
+                "Reads served by another replica after the first one failed",
+                registry,
                 <_>::default(),
             ),
-            bytes: keep("router_read_bytes", "Bytes of reads sent to clients", to, <_>::default()),
-            first_byte: keep(
+            bytes: register("router_read_bytes", "Bytes sent to clients for reads", registry, <_>::default()),
+            first_byte: register(
                 "router_read_first_byte_seconds",
-                "Time from a request to the first byte of its answer",
-                to,
-                Histogram::new(SECONDS),
+                "Time from a request to the first byte of its response",
+                registry,
+                Histogram::new(FIRST_BYTE_BUCKETS),
             ),
-            running: keep("router_reads_running", "Reads that run now", to, <_>::default()),
-            offline: keep(
+            running: register("router_reads_running", "Reads in progress", registry, <_>::default()),
+            offline: register(
                 "router_fileservers_offline",
-                "Fileservers that are offline, or on probation, for this router",
-                to,
+                "Fileservers that this router considers offline or on probation",
+                registry,
                 <_>::default(),
             ),
-            without_sql: keep(
+            database_down: register(
                 "router_without_sql",
-                "1 while reads go on from the last known rows, because the database is away",
-                to,
+                "1 while reads use cached routes because the database is down",
+                registry,
                 <_>::default(),
             ),
-            pushes: PushMetrics::new(to),
+            pushes: PushMetrics::new(registry),
         }
     }
 
-    /// What it counts of pushes.
+    /// Returns the push metrics.
     #[must_use]
     pub fn pushes(&self) -> PushMetrics {
         self.pushes.clone()
     }
 
-    /// Counts a read that ended.
+    /// Counts a completed read.
     pub fn read(&self, outcome: &'static str) {
-        self.reads.get_or_create(&ByOutcome { outcome: outcome.into() }).inc();
+        self.reads.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc();
     }
 
-    /// Counts a try of one copy.
-    pub fn tried(&self, outcome: &'static str) {
-        self.tries.get_or_create(&ByOutcome { outcome: outcome.into() }).inc();
+    /// Counts a read attempt on one replica.
+    pub fn attempted(&self, outcome: &'static str) {
+        self.attempts.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc();
     }
 
-    /// Counts a read that another copy had to serve.
-    pub fn saved(&self) {
-        self.saved.inc();
+    /// Counts a read that failed over to another replica.
+    pub fn failovers(&self) {
+        self.failovers.inc();
     }
 
-    /// Counts bytes sent.
+    /// Counts bytes sent to clients.
     pub fn bytes(&self, count: usize) {
         self.bytes.inc_by(count as u64);
     }
 
-    /// Notes how long a client waited.
+    /// Records the time to first byte.
     pub fn first_byte(&self, after: Duration) {
         self.first_byte.observe(after.as_secs_f64());
     }
 
-    /// One more, or one less, runs.
+    /// Adjusts the number of reads in progress.
     pub fn running(&self, change: i64) {
         self.running.inc_by(change);
     }
 
-    /// Says how many fileservers are offline for this router.
+    /// Sets the number of fileservers that this router considers offline.
     pub fn offline(&self, count: usize) {
         self.offline.set(i64::try_from(count).unwrap_or(i64::MAX));
     }
 
-    /// Says whether reads go on without SQL.
-    pub fn without_sql(&self, without: bool) {
-        self.without_sql.set(i64::from(without));
+    /// Sets whether reads are served without the database.
+    pub fn database_down(&self, is_down: bool) {
+        self.database_down.set(i64::from(is_down));
     }
 }
 
 impl Metrics {
-    /// Metrics of a process with a router in it, and that router's.
+    /// Creates the metrics of a process that runs a router, and that router's metrics.
     #[must_use]
     pub fn with_router() -> (Self, RouterMetrics) {
         let mut metrics = Self::default();
@@ -123,10 +125,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reads_are_counted_beside_all_else() {
+    fn router_metrics_are_exported() {
         let (metrics, router) = Metrics::with_router();
         router.read("served");
-        router.tried("begun");
+        router.attempted("begun");
         router.bytes(10);
         router.running(1);
         router.first_byte(Duration::from_millis(3));

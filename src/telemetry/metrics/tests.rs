@@ -1,11 +1,11 @@
-//! What is shown at `/metrics`, as text.
+//! Tests of the text served at `/metrics`.
 
 mod packaged;
 
 use super::*;
 
 #[test]
-fn names_have_the_prefix_and_counters_end_in_total() {
+fn names_have_prefix_and_counter_suffix() {
     let metrics = Metrics::default();
     metrics.goal("replicas-match", GoalState::Unmet, 3, false);
     metrics.evaluations("replicas-match", GoalState::Unmet, 2);

@@ -1,32 +1,32 @@
-//! What a program does about traces that was built without them: nothing.
+//! No-op implementation for builds without the `otlp` feature.
 
 use super::{Place, Sender};
 use crate::model::finding::Finding;
 use crate::model::id::AttemptId;
 use tracing::Span;
 
-/// Nobody sends spans here.
+/// Reports that trace export is unavailable.
 ///
 /// # Errors
-/// Always.
+/// Always fails.
 pub fn layer(_: &str, _: &str) -> anyhow::Result<Sender> {
-    anyhow::bail!("this program was built without traces")
+    anyhow::bail!("this binary was built without tracing support")
 }
 
-/// The span that runs now, if it is sent: none is.
+/// Returns the current exported span, which is always `None`.
 #[must_use]
 pub const fn here() -> Option<Place> {
     None
 }
 
-/// Makes a span a part of another one, of another process.
+/// Would set a span's remote parent.
 pub const fn continues(_: &Span, _: Place) {}
 
-/// Tells of the wait with which an attempt's trace begins.
+/// Would emit the root span of an attempt's trace.
 pub const fn begins(_: &str, _: AttemptId, _: &Finding) {}
 
-/// Says of the span that runs now that it failed.
+/// Would mark the current span as failed.
 pub const fn failed(_: &str) {}
 
-/// Sends what is left.
+/// Would export the remaining spans.
 pub const fn flush() {}

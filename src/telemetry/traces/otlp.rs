@@ -1,8 +1,9 @@
-//! Sending spans: what `tracing` says of them, as OTLP has it, in batches, by a thread of their own.
+//! Exports `tracing` spans over OTLP in batches from a dedicated thread.
 //!
-//! Who makes spans never waits: where the thread does not keep up, or nobody takes what it sends, spans are lost.
+//! Creating a span never blocks. Spans are dropped if the thread falls behind or the collector is
+//! unavailable.
 
-use super::{Place, Sender};
+use super::{TraceParent, ExportLayer};
 use crate::model::finding::Finding;
 use crate::model::id::AttemptId;
 use anyhow::Context as _;
@@ -24,77 +25,78 @@ use tracing_opentelemetry::OpenTelemetrySpanExt as _;
 use tracing_subscriber::filter::Targets;
 use tracing_subscriber::{Layer as _, Registry};
 
-/// How long one batch may take.
-const BATCH: Duration = Duration::from_secs(5);
-/// How long a program that ends waits for its last spans to be taken.
-const LAST: Duration = Duration::from_secs(1);
+/// Timeout for exporting one batch.
+const EXPORT_TIMEOUT: Duration = Duration::from_secs(5);
+/// Time allowed for exporting the last spans at exit.
+const FLUSH_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Whoever sends the spans of this process, once it was set up.
-static SENDING: OnceLock<SdkTracerProvider> = OnceLock::new();
+/// The tracer provider of this process, once initialized.
+static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
 thread_local! {
-    /// What the span that this thread begins now is called, where that is settled already.
-    static SETTLED: Cell<Option<Place>> = const { Cell::new(None) };
+    /// Predetermined IDs for the span that this thread is starting, if any.
+    static PRESET_IDS: Cell<Option<TraceParent>> = const { Cell::new(None) };
 }
 
-/// Sends spans to `http://HOST:PORT` in the name of a program.
+/// Creates a layer that exports spans to `http://HOST:PORT`, with `program` as the default service
+/// name.
 ///
 /// # Errors
-/// When that is no address.
-pub fn layer(to: &str, program: &str) -> anyhow::Result<Sender> {
+/// Fails if the endpoint is invalid or tracing is already initialized.
+pub fn layer(endpoint: &str, program: &str) -> anyhow::Result<ExportLayer> {
     let exporter = opentelemetry_otlp::SpanExporter::builder()
         .with_http()
         .with_protocol(Protocol::HttpBinary)
-        .with_endpoint(format!("{}/v1/traces", to.trim_end_matches('/')))
-        .with_timeout(BATCH)
+        .with_endpoint(format!("{}/v1/traces", endpoint.trim_end_matches('/')))
+        .with_timeout(EXPORT_TIMEOUT)
         .build()
-        .with_context(|| format!("traces cannot be sent to {to}"))?;
+        .with_context(|| format!("cannot export traces to {endpoint}"))?;
     let name = std::env::var("OTEL_SERVICE_NAME").unwrap_or_else(|_| program.to_owned());
-    let sending = SdkTracerProvider::builder()
-        .with_id_generator(Ids::default())
+    let provider = SdkTracerProvider::builder()
+        .with_id_generator(PresetIdGenerator::default())
         .with_resource(Resource::builder().with_service_name(name).build())
-        .with_batch_exporter(Told { to: exporter, away: AtomicBool::new(false) })
+        .with_batch_exporter(LoggingExporter { inner: exporter, failing: AtomicBool::new(false) })
         .build();
     let layer = tracing_opentelemetry::layer::<Registry>()
-        .with_tracer(sending.tracer("trued"))
+        .with_tracer(provider.tracer("trued"))
         .with_location(false)
         .with_threads(false)
         .with_target(false)
         .with_tracked_inactivity(false);
-    if SENDING.set(sending).is_err() {
-        anyhow::bail!("traces were set up before");
+    if PROVIDER.set(provider).is_err() {
+        anyhow::bail!("tracing is already initialized");
     }
     Ok(layer.with_filter(Targets::new().with_target("trued", LevelFilter::INFO)).boxed())
 }
 
-/// The span that runs now, if it is sent.
+/// Returns the current span, if it has a valid trace context.
 #[must_use]
-pub fn here() -> Option<Place> {
+pub fn here() -> Option<TraceParent> {
     let context = Context::current();
     let span = context.span();
     let span = span.span_context();
-    span.is_valid().then(|| Place {
+    span.is_valid().then(|| TraceParent {
         trace: u128::from_be_bytes(span.trace_id().to_bytes()),
         span: u64::from_be_bytes(span.span_id().to_bytes()),
-        kept: span.is_sampled(),
+        sampled: span.is_sampled(),
     })
 }
 
-/// Makes a span a part of another one, of another process, and has it say of which trace, if it has a field
-/// `trace_id`. It must not have been entered.
-pub fn continues(span: &tracing::Span, place: Place) {
-    let flags = TraceFlags::default().with_sampled(place.kept);
-    let (trace, above) = (TraceId::from(place.trace), SpanId::from(place.span));
-    let above = SpanContext::new(trace, above, flags, true, TraceState::default());
-    if span.set_parent(Context::new().with_remote_span_context(above)).is_ok() {
-        span.record("trace_id", place.trace_id().as_str());
+/// Sets a span's remote parent and records its `trace_id` field, if it has one. The span must not
+/// have been entered.
+pub fn continues(span: &tracing::Span, parent: TraceParent) {
+    let flags = TraceFlags::default().with_sampled(parent.sampled);
+    let (trace, remote) = (TraceId::from(parent.trace), SpanId::from(parent.span));
+    let remote = SpanContext::new(trace, remote, flags, true, TraceState::default());
+    if span.set_parent(Context::new().with_remote_span_context(remote)).is_ok() {
+        span.record("trace_id", parent.trace_id().as_str());
     }
 }
 
-/// Tells of the wait with which an attempt's trace begins: from the evaluation that first returned its finding until
-/// now. That is the one span whose beginning lies in the past, which `tracing` has no words for.
+/// Emits the root span of an attempt's trace, from the evaluation that opened the finding until
+/// now. It bypasses `tracing`, which cannot start a span in the past.
 pub fn begins(fleet: &str, attempt: AttemptId, finding: &Finding) {
-    let Some(sending) = SENDING.get() else { return };
+    let Some(provider) = PROVIDER.get() else { return };
     let since = Duration::from_millis(u64::try_from(finding.opened_at).unwrap_or_default());
     let attributes = [
         KeyValue::new("attempt.id", attempt.0),
@@ -104,64 +106,64 @@ pub fn begins(fleet: &str, attempt: AttemptId, finding: &Finding) {
         KeyValue::new("subject", finding.subject.to_string()),
         KeyValue::new("repair", finding.repair.clone().unwrap_or_default()),
     ];
-    let tracer = sending.tracer("trued");
+    let tracer = provider.tracer("trued");
     let wait =
         tracer.span_builder("finding.wait").with_start_time(UNIX_EPOCH + since).with_attributes(attributes);
-    SETTLED.set(Some(Place::of_attempt(fleet, attempt)));
+    PRESET_IDS.set(Some(TraceParent::for_attempt(fleet, attempt)));
     let mut wait = wait.start_with_context(&tracer, &Context::new());
-    SETTLED.set(None);
+    PRESET_IDS.set(None);
     wait.end();
 }
 
-/// Says of the span that runs now that it failed.
-pub fn failed(why: &str) {
-    Context::current().span().set_status(Status::error(why.to_owned()));
+/// Marks the current span as failed.
+pub fn failed(message: &str) {
+    Context::current().span().set_status(Status::error(message.to_owned()));
 }
 
-/// Sends what is left, for a second at most; what ends later is lost.
+/// Exports the remaining spans for up to one second. Spans that end later are dropped.
 pub fn flush() {
-    if let Some(sending) = SENDING.get() {
-        // Told already, if nobody takes it.
-        let _ = sending.shutdown_with_timeout(LAST);
+    if let Some(provider) = PROVIDER.get() {
+        // Export failures have already been logged.
+        let _ = provider.shutdown_with_timeout(FLUSH_TIMEOUT);
     }
 }
 
-/// Random ones, but where they are settled.
+/// Generates random IDs unless they are predetermined.
 #[derive(Debug, Default)]
-struct Ids(RandomIdGenerator);
+struct PresetIdGenerator(RandomIdGenerator);
 
-impl IdGenerator for Ids {
+impl IdGenerator for PresetIdGenerator {
     fn new_trace_id(&self) -> TraceId {
-        SETTLED.get().map_or_else(|| self.0.new_trace_id(), |place| TraceId::from(place.trace))
+        PRESET_IDS.get().map_or_else(|| self.0.new_trace_id(), |parent| TraceId::from(parent.trace))
     }
 
     fn new_span_id(&self) -> SpanId {
-        SETTLED.get().map_or_else(|| self.0.new_span_id(), |place| SpanId::from(place.span))
+        PRESET_IDS.get().map_or_else(|| self.0.new_span_id(), |parent| SpanId::from(parent.span))
     }
 }
 
-/// Tells once when nobody takes spans any more, and when somebody does again.
+/// Exporter that logs once when exports start failing and once when they recover.
 #[derive(Debug)]
-struct Told {
-    to: opentelemetry_otlp::SpanExporter,
-    away: AtomicBool,
+struct LoggingExporter {
+    inner: opentelemetry_otlp::SpanExporter,
+    failing: AtomicBool,
 }
 
-impl SpanExporter for Told {
+impl SpanExporter for LoggingExporter {
     async fn export(&self, batch: Vec<SpanData>) -> OTelSdkResult {
-        let sent = self.to.export(batch).await;
-        let was_away = self.away.swap(sent.is_err(), Ordering::Relaxed);
-        match &sent {
-            Err(error) if !was_away => {
-                tracing::warn!(%error, "nobody takes traces: they are lost until somebody does");
+        let result = self.inner.export(batch).await;
+        let was_failing = self.failing.swap(result.is_err(), Ordering::Relaxed);
+        match &result {
+            Err(error) if !was_failing => {
+                tracing::warn!(%error, "trace export failed; dropping spans until the collector recovers");
             }
-            Ok(()) if was_away => tracing::info!("traces are taken again"),
+            Ok(()) if was_failing => tracing::info!("trace export recovered"),
             _ => {}
         }
-        sent
+        result
     }
 
     fn set_resource(&mut self, resource: &Resource) {
-        self.to.set_resource(resource);
+        self.inner.set_resource(resource);
     }
 }

@@ -1,92 +1,95 @@
-//! Purge: unlink a copy for good.
+//! The purge step: permanently deletes a replica.
 //!
-//! Nothing brings back what is unlinked, so the copies that make this one spare are asked
-//! themselves first. What may go is decided in SQL, under the repository's lock and this attempt's
-//! epoch; the agent unlinks; the outcome is written. It may be done again at any point: unlinking
-//! what is gone is no error. It needs no row of its repository: a tombstone is enough.
+//! Deletion is irreversible, so the replicas that make this one redundant are checked first. The
+//! database authorizes the purge under the repository's lock and the attempt's epoch, the agent
+//! deletes the files, and the result is recorded. The step is idempotent. It needs only a
+//! tombstone, not a repository row.
 
-use super::remove::{is_trusted, vouching, vouching_among};
-use super::{Done, Task};
+use super::remove::{is_trusted, confirmed_replicas, confirm_replicas};
+use super::{StepResult, StepContext};
 use crate::database::fileservers;
-use crate::database::purges::{self, Begun, Purge};
-use crate::database::replicas::Recorded;
-use crate::fleet::Watch;
+use crate::database::purges::{self, PurgeDecision, PendingPurge};
+use crate::database::replicas::WriteOutcome;
+use crate::fleet::CallControl;
 use crate::model::attempt::Attempt;
 use crate::model::fleet::{Replica, ReplicaState};
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::FileserverId;
-use crate::model::wire::{PurgeRequest, Purged};
+use crate::model::wire::{PurgeRequest, PurgeTarget};
 use crate::worker::Worker;
 use crate::worker::barrier::WriteBarrier;
-use crate::worker::facts::{Ends, Facts, reachable};
-use crate::worker::lease::size;
-use crate::worker::outcome::Outcome;
+use crate::worker::snapshot::{StepEndpoints, RepositorySnapshot, reachable_endpoint};
+use crate::worker::lease::format_size;
+use crate::worker::outcome::StepOutcome;
 
 pub(in crate::worker) async fn purge(
     worker: &Worker,
     attempt: &Attempt,
-    watch: &Watch,
+    watch: &CallControl,
     barrier: &WriteBarrier,
-) -> Done {
+) -> StepResult {
     let plan = &attempt.plan;
-    let (Some(repository), Some(here)) = (plan.repository_id, plan.destination_id) else {
-        return Err(Outcome::Stale("the plan names no copy".into()));
+    let (Some(repository), Some(fileserver_id)) = (plan.repository_id, plan.destination_id) else {
+        return Err(StepOutcome::Stale("the plan has no replica".into()));
     };
-    let to = reachable(fileservers::by_ids(&worker.database, &[here]).await?.first(), here)?;
-    let ends = Ends { here, destination: to.clone(), source: None };
-    let task = Task { worker, repository, attempt, ends: &ends, watch, barrier };
-    let (vouching, name) = asked(&task).await?;
+    let endpoint = reachable_endpoint(fileservers::by_ids(&worker.database, &[fileserver_id]).await?.first(), fileserver_id)?;
+    let endpoints = StepEndpoints { destination_id: fileserver_id, destination: endpoint.clone(), source: None };
+    let ctx = StepContext { worker, repository, attempt, endpoints: &endpoints, watch, barrier };
+    let (confirmed, name) = check_redundancy(&ctx).await?;
     let (epoch, path, name) = (attempt.epoch, plan.path.as_deref(), name.as_deref());
-    let purge = Purge { repository, fileserver: here, epoch, path, name };
-    let version = match purges::begin(&worker.database, purge, &vouching).await? {
-        Begun::Go(version) => version,
-        Begun::Gone => return Err(Outcome::Stale("there is nothing to purge any more".into())),
-        Begun::Kept(why) => return Err(Outcome::Stale(why)),
-        // The goal cannot see it, and returns the copy each time: its attempts back off.
-        Begun::Doubtful(why) => return Err(Outcome::failed(why)),
-        Begun::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
+    let purge = PendingPurge { repository, fileserver: fileserver_id, epoch, path, name };
+    let version = match purges::begin(&worker.database, purge, &confirmed).await? {
+        PurgeDecision::Allowed(version) => version,
+        PurgeDecision::NotFound => return Err(StepOutcome::Stale("nothing is left to purge".into())),
+        PurgeDecision::Denied(reason) => return Err(StepOutcome::Stale(reason)),
+        // The goal cannot detect this case and keeps reporting the replica, so fail to make
+        // attempts back off.
+        PurgeDecision::NeedsOperator(reason) => return Err(StepOutcome::failed(reason)),
+        PurgeDecision::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
     };
-    task.resume_pushes().await;
+    ctx.resume_pushes().await;
     let what = match &plan.path {
-        Some(path) => Purged::Quarantined { path: path.clone() },
-        None => Purged::Place { reason: format!("purged for goal {}", attempt.goal) },
+        Some(path) => PurgeTarget::Quarantined { path: path.clone() },
+        None => PurgeTarget::Place { reason: format!("purged for goal {}", attempt.goal) },
     };
-    let ask = PurgeRequest { what, version };
-    let answer = worker.agents.purge(&to, repository, attempt.epoch, &ask, watch).await;
-    let answer = answer.map_err(|error| Outcome::of_call(error, None))?;
+    let request = PurgeRequest { target: what, version };
+    let response = worker.agents.purge(&endpoint, repository, attempt.epoch, &request, watch).await;
+    let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
     match purges::finish(&worker.database, purge).await? {
-        Recorded::Written => {}
-        _ => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
+        WriteOutcome::Written => {}
+        _ => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
     }
-    let message = if answer.existed {
-        format!("unlinked, {} given free", size(answer.bytes))
+    let message = if response.existed {
+        format!("deleted, {} freed", format_size(response.bytes))
     } else {
-        "it was gone already".to_owned()
+        "already deleted".to_owned()
     };
-    Ok(Outcome::Succeeded { message, bytes: 0 })
+    Ok(StepOutcome::Succeeded { message, bytes: 0 })
 }
 
-/// The copies of its repository that make it spare, asked now; and of a copy that no row knows the name beside it.
-async fn asked(task: &Task<'_>) -> Result<(Vec<FileserverId>, Option<String>), Outcome> {
-    let is_quarantined = task.attempt.plan.path.is_some();
-    let vouching = match task.facts().await? {
-        Some(facts) if facts.repository.removed_at.is_some() => return Ok((Vec::new(), None)),
-        Some(facts) if is_quarantined => vouching_among(task, &facts, readable(&facts)).await?,
-        Some(facts) => vouching(task, &facts, task.here()).await?,
+/// Returns the replicas confirmed to make this one redundant and, unless it is quarantined, the
+/// repository name stored next to it.
+async fn check_redundancy(ctx: &StepContext<'_>) -> Result<(Vec<FileserverId>, Option<String>), StepOutcome> {
+    let is_quarantined = ctx.attempt.plan.path.is_some();
+    let confirmed = match ctx.load_snapshot().await? {
+        Some(snapshot) if snapshot.repository.removed_at.is_some() => return Ok((Vec::new(), None)),
+        Some(snapshot) if is_quarantined => confirm_replicas(ctx, &snapshot, readable_replicas(&snapshot)).await?,
+        Some(snapshot) => confirmed_replicas(ctx, &snapshot, ctx.destination_id()).await?,
         None => Vec::new(),
     };
-    let name = if is_quarantined { None } else { task.name_there().await? };
-    Ok((vouching, name))
+    let name = if is_quarantined { None } else { ctx.stored_repository_name().await? };
+    Ok((confirmed, name))
 }
 
-/// What SQL takes for good and can be asked, also what was made anew where the one in quarantine had stood.
-fn readable(facts: &Facts) -> Vec<(FileserverId, End)> {
-    let is_good = |replica: &&Replica| {
+/// Returns the reachable replicas that the database records as healthy, including one rebuilt on
+/// the quarantined replica's fileserver.
+fn readable_replicas(snapshot: &RepositorySnapshot) -> Vec<(FileserverId, Endpoint)> {
+    let is_healthy = |replica: &&Replica| {
         is_trusted(replica) && matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
     };
-    let ends = facts.replicas.iter().filter(is_good).filter_map(|replica| {
+    let endpoints = snapshot.replicas.iter().filter(is_healthy).filter_map(|replica| {
         let id = replica.fileserver_id;
-        Some((id, reachable(facts.fileservers.get(&id), id).ok()?))
+        Some((id, reachable_endpoint(snapshot.fileservers.get(&id), id).ok()?))
     });
-    ends.collect()
+    endpoints.collect()
 }

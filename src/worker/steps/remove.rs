@@ -1,186 +1,191 @@
-//! Remove: take a replica away that is provably spare.
+//! The remove step: quarantines a replica that is provably redundant.
 //!
-//! The other countable copies are asked afresh, behind the fence, at one version; the intent is
-//! written only if as many of them as are wanted answered with the definitive checksum, and only
-//! then is the copy set aside at its agent. Nothing is unlinked here, and nothing is ever added.
+//! The worker requests fenced checksums from the other countable replicas at one version. It
+//! records the intent only if enough of them to meet the replication factor have the authoritative
+//! checksum. Only then does the agent quarantine the replica. This step never deletes or creates
+//! data.
 //!
-//! A removal that was begun is finished by whoever meets it: after a crash "unknown" counts as
-//! "maybe gone", and setting aside what is already set aside is no error. Before that the others
-//! are asked again; if the copy is needed by now, and still stands at its place, it stays.
+//! Any later attempt can finish an interrupted removal: after a crash the replica may already be
+//! quarantined, and quarantining is idempotent. The other replicas are checked again first. If the
+//! replica is now needed and still in place, it is kept.
 
-use super::compare::ahead;
-use super::{Done, Task, copy_is_bad};
+use super::compare::replica_ahead_outcome;
+use super::{StepResult, StepContext, is_corrupt_or_missing};
 use crate::database::inventory;
-use crate::database::removals::{self, Begun, SetAside};
-use crate::database::replicas::Recorded;
+use crate::database::removals::{self, RemovalDecision, QuarantineRecord};
+use crate::database::replicas::WriteOutcome;
 use crate::fleet::CallError;
 use crate::model::fleet::{Health, Replica, ReplicaState};
-use crate::model::grant::End;
+use crate::model::grant::Endpoint;
 use crate::model::id::FileserverId;
-use crate::model::wire::{ChecksumAnswer, QuarantineRequest};
-use crate::shutdown::reached;
-use crate::worker::facts::Facts;
-use crate::worker::lease::size;
-use crate::worker::outcome::Outcome;
+use crate::model::wire::{ChecksumResponse, QuarantineRequest};
+use crate::shutdown::failpoint;
+use crate::worker::snapshot::RepositorySnapshot;
+use crate::worker::lease::format_size;
+use crate::worker::outcome::StepOutcome;
 use futures::future::join_all;
 
-pub(super) async fn remove(task: &Task<'_>, facts: Facts) -> Done {
-    let here = task.here();
-    if facts.replica(here).is_some_and(|replica| replica.state == ReplicaState::Removing) {
-        return finish(task, &facts).await;
+pub(super) async fn remove(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    let fileserver_id = ctx.destination_id();
+    if snapshot.replica(fileserver_id).is_some_and(|replica| replica.state == ReplicaState::Removing) {
+        return finish(ctx, &snapshot).await;
     }
-    let facts = begin(task, facts).await?;
-    reached("removal.marked");
-    set_aside(task, &facts).await
+    let snapshot = begin(ctx, snapshot).await?;
+    failpoint("removal.marked");
+    quarantine(ctx, &snapshot).await
 }
 
-/// Writes the intent, at the version of the facts that it returns.
-async fn begin(task: &Task<'_>, mut facts: Facts) -> Result<Facts, Outcome> {
-    let here = task.here();
-    for round in 1..=task.worker.settings.rounds {
-        look_at(task, &facts, here).await?;
-        let vouching = vouching(task, &facts, here).await?;
-        reached("removal.asked");
-        let (db, version) = (&task.worker.database, facts.repository.version);
-        match removals::begin(db, task.repository(), here, version, task.epoch(), &vouching).await? {
-            Begun::Marked => return Ok(facts),
-            Begun::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
-            Begun::Gone => return Err(Outcome::Stale("there is no such replica any more".into())),
-            Begun::Needed { others, wanted } => {
-                return Err(Outcome::Stale(format!(
-                    "the copy is needed: {others} others said that they are good, {wanted} are wanted"
+/// Records the intent to remove, at the version of the returned snapshot.
+async fn begin(ctx: &StepContext<'_>, mut snapshot: RepositorySnapshot) -> Result<RepositorySnapshot, StepOutcome> {
+    let fileserver_id = ctx.destination_id();
+    for round in 1..=ctx.worker.settings.max_rounds {
+        check_target(ctx, &snapshot, fileserver_id).await?;
+        let confirmed_replicas = confirmed_replicas(ctx, &snapshot, fileserver_id).await?;
+        failpoint("removal.asked");
+        let (db, version) = (&ctx.worker.database, snapshot.repository.version);
+        match removals::begin(db, ctx.repository(), fileserver_id, version, ctx.epoch(), &confirmed_replicas).await? {
+            RemovalDecision::Marked => return Ok(snapshot),
+            RemovalDecision::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            RemovalDecision::NotFound => return Err(StepOutcome::Stale("the replica no longer exists".into())),
+            RemovalDecision::StillNeeded { others, replication_factor: wanted } => {
+                return Err(StepOutcome::Stale(format!(
+                    "the replica is needed: {others} others are confirmed healthy, {wanted} are required"
                 )));
             }
-            Begun::Moved => task.pause_pushes(round).await?,
+            RemovalDecision::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
-        facts = task
-            .facts()
+        snapshot = ctx
+            .load_snapshot()
             .await?
-            .ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
-        facts.ends(&task.attempt.plan)?;
+            .ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+        snapshot.validate_plan(&ctx.attempt.plan)?;
     }
-    // Done without effect: the next evaluation counts that, and a person hears of it in the end.
+    // The next evaluation counts this as an ineffective attempt, which eventually alerts an
+    // operator.
     let message =
-        "nothing was removed: pushes came in between each time the other copies were compared".into();
-    Err(Outcome::Succeeded { message, bytes: 0 })
+        "nothing was removed: concurrent pushes interrupted every comparison of the other replicas".into();
+    Err(StepOutcome::Succeeded { message, bytes: 0 })
 }
 
-/// Nothing is marked while the copy's own agent is silent, or while the copy knows a version that SQL does not.
-async fn look_at(task: &Task<'_>, facts: &Facts, here: FileserverId) -> Result<(), Outcome> {
-    match task.checksum(&task.ends.destination, facts.fence).await {
-        Ok(seen) if seen.journal_version > facts.repository.version => {
-            Err(ahead(task, facts, here, seen.journal_version).await)
+/// Blocks the removal if the replica's agent is unreachable or the replica is ahead of the
+/// database.
+async fn check_target(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, fileserver_id: FileserverId) -> Result<(), StepOutcome> {
+    match ctx.checksum(&ctx.endpoints.destination, snapshot.fence).await {
+        Ok(checksum) if checksum.journal_version > snapshot.repository.version => {
+            Err(replica_ahead_outcome(ctx, snapshot, fileserver_id, checksum.journal_version).await)
         }
         Ok(_) => Ok(()),
-        // A copy that is damaged or gone may go all the same.
-        Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => Ok(()),
-        Err(error) => Err(Outcome::of_call(error, None)),
+        // A corrupt or missing replica may still be removed.
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => Ok(()),
+        Err(error) => Err(StepOutcome::from_rpc_error(error, None)),
     }
 }
 
-/// The other countable copies whose agents say, now, that they hold the definitive checksum.
-pub(super) async fn vouching(
-    task: &Task<'_>,
-    facts: &Facts,
-    here: FileserverId,
-) -> Result<Vec<FileserverId>, Outcome> {
-    let others = facts.replicas.iter().filter(|replica| replica.fileserver_id != here);
-    let ends = others.filter_map(|replica| Some((replica.fileserver_id, countable(facts, replica)?)));
-    vouching_among(task, facts, ends.collect()).await
+/// Returns the other countable replicas whose agents currently report the authoritative checksum.
+pub(super) async fn confirmed_replicas(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    fileserver_id: FileserverId,
+) -> Result<Vec<FileserverId>, StepOutcome> {
+    let others = snapshot.replicas.iter().filter(|replica| replica.fileserver_id != fileserver_id);
+    let endpoints = others.filter_map(|replica| Some((replica.fileserver_id, countable_endpoint(snapshot, replica)?)));
+    confirm_replicas(ctx, snapshot, endpoints.collect()).await
 }
 
-/// Those of some copies whose agents say so. One that says otherwise is flagged, to be verified.
-pub(super) async fn vouching_among(
-    task: &Task<'_>,
-    facts: &Facts,
-    copies: Vec<(FileserverId, End)>,
-) -> Result<Vec<FileserverId>, Outcome> {
-    let asks =
-        copies.into_iter().map(|(id, end)| async move { (id, task.checksum(&end, facts.fence).await) });
-    let mut vouching = Vec::new();
-    for (id, answer) in join_all(asks).await {
-        match answer {
-            Ok(seen) if seen.journal_version > facts.repository.version => {
-                return Err(ahead(task, facts, id, seen.journal_version).await);
+/// Returns the given replicas whose agents report the authoritative checksum. Mismatching replicas
+/// are flagged for verification.
+pub(super) async fn confirm_replicas(
+    ctx: &StepContext<'_>,
+    snapshot: &RepositorySnapshot,
+    replicas: Vec<(FileserverId, Endpoint)>,
+) -> Result<Vec<FileserverId>, StepOutcome> {
+    let requests =
+        replicas.into_iter().map(|(id, endpoint)| async move { (id, ctx.checksum(&endpoint, snapshot.fence).await) });
+    let mut confirmed_replicas = Vec::new();
+    for (id, response) in join_all(requests).await {
+        match response {
+            Ok(checksum) if checksum.journal_version > snapshot.repository.version => {
+                return Err(replica_ahead_outcome(ctx, snapshot, id, checksum.journal_version).await);
             }
-            Ok(seen) if Some(seen.checksum) == facts.repository.checksum => vouching.push(id),
-            Ok(_) if facts.moved(&task.worker.database).await? => return Err(Outcome::ConcurrentPush),
-            Ok(_) => inventory::doubt(&task.worker.database, task.repository(), id).await?,
-            Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => {
-                inventory::doubt(&task.worker.database, task.repository(), id).await?;
+            Ok(checksum) if Some(checksum.checksum) == snapshot.repository.checksum => confirmed_replicas.push(id),
+            Ok(_) if snapshot.is_outdated(&ctx.worker.database).await? => return Err(StepOutcome::ConcurrentPush),
+            Ok(_) => inventory::request_verification(&ctx.worker.database, ctx.repository(), id).await?,
+            Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => {
+                inventory::request_verification(&ctx.worker.database, ctx.repository(), id).await?;
             }
             Err(_) => {}
         }
     }
-    Ok(vouching)
+    Ok(confirmed_replicas)
 }
 
-/// Whether it is taken for good, objects too: an agent that is asked for a checksum reads references alone, and those of
-/// one that was seen to be bad as a source are right.
+/// Whether the replica is considered healthy, including its objects. A checksum covers only refs,
+/// so it can match on a replica that has failed as a source.
 pub(super) fn is_trusted(replica: &Replica) -> bool {
     replica.in_sync && replica.verified_at.is_some()
 }
 
-fn countable(facts: &Facts, replica: &Replica) -> Option<End> {
-    let fileserver = facts.fileservers.get(&replica.fileserver_id)?;
-    let stays = replica.state == ReplicaState::Live && is_trusted(replica);
-    let there = fileserver.counts && fileserver.health != Health::Offline && fileserver.empty_since.is_none();
-    (stays && there).then(|| End { name: fileserver.name.clone(), url: fileserver.url.clone() })
+fn countable_endpoint(snapshot: &RepositorySnapshot, replica: &Replica) -> Option<Endpoint> {
+    let fileserver = snapshot.fileservers.get(&replica.fileserver_id)?;
+    let is_healthy = replica.state == ReplicaState::Live && is_trusted(replica);
+    let is_available = fileserver.counts_for_replication && fileserver.health != Health::Offline && fileserver.empty_since.is_none();
+    (is_healthy && is_available).then(|| Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() })
 }
 
-/// Ends a removal whose replica is marked removing already: whoever marked it is gone.
-pub(super) async fn finish(task: &Task<'_>, facts: &Facts) -> Done {
-    let here = task.here();
-    let good = vouching(task, facts, here).await?.len();
-    if good >= usize::try_from(facts.repository.wanted).unwrap_or(usize::MAX) {
-        return set_aside(task, facts).await;
+/// Finishes an interrupted removal whose replica is already in state `removing`.
+pub(super) async fn finish(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
+    let fileserver_id = ctx.destination_id();
+    let healthy = confirmed_replicas(ctx, snapshot, fileserver_id).await?.len();
+    if healthy >= usize::try_from(snapshot.repository.replication_factor).unwrap_or(usize::MAX) {
+        return quarantine(ctx, snapshot).await;
     }
-    let standing = match standing(task, facts).await {
-        Ok(seen) => seen.checksum,
-        // It went before its remover died, or is of no use.
-        Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => return set_aside(task, facts).await,
-        Err(error) => return Err(Outcome::of_call(error, None)),
+    let fenced_checksum = match fenced_checksum(ctx, snapshot).await {
+        Ok(checksum) => checksum.checksum,
+        // The replica was quarantined before the previous worker died, or is unusable.
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => return quarantine(ctx, snapshot).await,
+        Err(error) => return Err(StepOutcome::from_rpc_error(error, None)),
     };
-    let (db, version, epoch) = (&task.worker.database, facts.repository.version, task.epoch());
-    match removals::take_back(db, task.repository(), here, version, epoch, &standing).await? {
-        Recorded::Written => {
+    let (db, version, epoch) = (&ctx.worker.database, snapshot.repository.version, ctx.epoch());
+    match removals::cancel(db, ctx.repository(), fileserver_id, version, epoch, &fenced_checksum).await? {
+        WriteOutcome::Written => {
             let message =
-                format!("kept: only {good} others are good by now, {} are wanted", facts.repository.wanted);
-            Ok(Outcome::Succeeded { message, bytes: 0 })
+                format!("kept: only {healthy} other replicas are healthy, {} are required", snapshot.repository.replication_factor);
+            Ok(StepOutcome::Succeeded { message, bytes: 0 })
         }
-        Recorded::Moved => Err(Outcome::ConcurrentPush),
-        Recorded::OldEpoch => Err(Outcome::NotOurs("a newer attempt has the repository".into())),
+        WriteOutcome::RepositoryChanged => Err(StepOutcome::ConcurrentPush),
+        WriteOutcome::StaleEpoch => Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
     }
 }
 
-/// What the copy has that is maybe to stay. Its agent is told of this attempt's epoch first: whoever marked the replica
-/// may be asleep and not dead, and would set the copy aside when it wakes, though it counts again.
-async fn standing(task: &Task<'_>, facts: &Facts) -> Result<ChecksumAnswer, CallError> {
-    let to = &task.ends.destination;
-    task.agents().identify(to, task.epoch(), &facts.identity()).await?;
-    task.checksum(to, facts.fence).await
+/// Returns the checksum of a replica that may be kept. Sends this attempt's epoch to the agent
+/// first. Otherwise a paused previous worker could resume and quarantine the replica after it
+/// counts again.
+async fn fenced_checksum(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<ChecksumResponse, CallError> {
+    let destination = &ctx.endpoints.destination;
+    ctx.agents().put_identity(destination, ctx.epoch(), &snapshot.identity()).await?;
+    ctx.checksum(destination, snapshot.fence).await
 }
 
-/// Has the copy of a replica that is marked removing set aside, and writes the outcome. May be done again.
-async fn set_aside(task: &Task<'_>, facts: &Facts) -> Done {
-    task.resume_pushes().await;
-    let here = task.here();
-    let reason = format!("{}: as many others as are wanted were good", task.attempt.repair);
-    let ask = QuarantineRequest { reason: reason.clone(), version: Some(facts.repository.version) };
-    let to = &task.ends.destination;
-    let answer = task.agents().quarantine(to, task.repository(), task.epoch(), &ask).await;
-    let answer = answer.map_err(|error| Outcome::of_call(error, None))?;
-    reached("removal.renamed");
-    let aside = answer.path.map(|path| SetAside { path, bytes: answer.bytes, reason });
-    let (db, epoch) = (&task.worker.database, task.epoch());
-    match removals::finish(db, task.repository(), here, epoch, aside.as_ref()).await? {
-        Recorded::Written => {}
-        Recorded::Moved => return Err(Outcome::Stale("the replica's row is gone already".into())),
-        Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
+/// Quarantines a replica in state `removing` and records the result. Idempotent.
+async fn quarantine(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
+    ctx.resume_pushes().await;
+    let fileserver_id = ctx.destination_id();
+    let reason = format!("{}: enough other replicas were healthy", ctx.attempt.repair);
+    let request = QuarantineRequest { reason: reason.clone(), version: Some(snapshot.repository.version) };
+    let destination = &ctx.endpoints.destination;
+    let response = ctx.agents().quarantine(destination, ctx.repository(), ctx.epoch(), &request).await;
+    let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+    failpoint("removal.renamed");
+    let quarantined = response.path.map(|path| QuarantineRecord { path, bytes: response.bytes, reason });
+    let (db, epoch) = (&ctx.worker.database, ctx.epoch());
+    match removals::finish(db, ctx.repository(), fileserver_id, epoch, quarantined.as_ref()).await? {
+        WriteOutcome::Written => {}
+        WriteOutcome::RepositoryChanged => return Err(StepOutcome::Stale("the replica's row is already deleted".into())),
+        WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
     }
-    let message = match &aside {
-        Some(aside) => format!("set aside in {} ({})", aside.path, size(aside.bytes)),
-        None => "nothing was left to set aside".to_owned(),
+    let message = match &quarantined {
+        Some(quarantined) => format!("quarantined in {} ({})", quarantined.path, format_size(quarantined.bytes)),
+        None => "nothing was left to quarantine".to_owned(),
     };
-    Ok(Outcome::Succeeded { message, bytes: 0 })
+    Ok(StepOutcome::Succeeded { message, bytes: 0 })
 }

@@ -1,18 +1,18 @@
-//! Repack: pack a replica anew where it stands. Its references do not change, so nothing is compared.
+//! The repack step: repacks a replica in place. Refs do not change, so no checksums are compared.
 
-use super::scrub::written;
-use super::{Done, Task};
-use crate::database::replicas::Packed;
-use crate::database::tidying;
-use crate::worker::facts::Facts;
-use crate::worker::outcome::Outcome;
+use super::scrub::require_written;
+use super::{StepResult, StepContext};
+use crate::database::replicas::PackStats;
+use crate::database::maintenance;
+use crate::worker::snapshot::RepositorySnapshot;
+use crate::worker::outcome::StepOutcome;
 
-pub(super) async fn repack(task: &Task<'_>, facts: Facts) -> Done {
-    let to = &task.ends.destination;
-    let done = task.agents().repack(to, task.repository(), task.epoch(), task.watch).await;
-    let done = done.map_err(|error| Outcome::of_call(error, None))?;
-    let packed = Packed { packs: done.packs, loose: done.loose, indexed: done.indexed };
-    let (db, here) = (&task.worker.database, task.here());
-    written(tidying::packed(db, facts.repository.id, here, task.epoch(), &packed, done.bytes).await?)?;
-    Ok(Outcome::Succeeded { message: done.message, bytes: 0 })
+pub(super) async fn repack(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    let destination = &ctx.endpoints.destination;
+    let response = ctx.agents().repack(destination, ctx.repository(), ctx.epoch(), ctx.watch).await;
+    let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+    let packed = PackStats { packs: response.packs, loose: response.loose, indexed: response.indexed };
+    let (db, fileserver_id) = (&ctx.worker.database, ctx.destination_id());
+    require_written(maintenance::record_pack_stats(db, snapshot.repository.id, fileserver_id, ctx.epoch(), &packed, response.bytes).await?)?;
+    Ok(StepOutcome::Succeeded { message: response.message, bytes: 0 })
 }

@@ -1,160 +1,161 @@
-//! Replicate: make one more replica.
+//! The replicate step: creates an additional replica.
 //!
-//! Its row is there from the first byte on, in state creating: it never reads, votes or
-//! counts before it is whole and its checksum was taken at the repository's version; where
-//! the attempt fails, its conclusion forgets that row. A copy that an attempt before this one left is not made twice: it
-//! is brought to the source, which looks at its objects too.
+//! The replica has a row in state `creating` from the start. It does not serve reads, vote or count
+//! until it is complete and its checksum has been recorded at the repository's version. If the
+//! attempt fails, the row is deleted. A replica left by an earlier attempt is resynced from the
+//! source instead of being copied again, which also checks its objects.
 //!
-//! A plan without a source copies nothing: a copy that was to leave is needed again, and stays.
+//! A plan without a source copies nothing. It retains a leaving replica that is needed again.
 
 use super::catch_up::catch_up;
-use super::compare::ahead;
-use super::resync::{bring, with_size};
-use super::{Done, Task};
-use crate::database::replicas::{Recorded, Taken, abandon_copy, begin_copy, finish_move, stay};
-use crate::database::tidying::copied_from;
+use super::compare::replica_ahead_outcome;
+use super::resync::{sync_from_source, with_size};
+use super::{StepResult, StepContext};
+use crate::database::replicas::{WriteOutcome, ReplicaMeasurement, abandon_copy, begin_copy, finish_move, reinstate};
+use crate::database::maintenance::record_source;
 use crate::model::fleet::ReplicaState;
 use crate::model::id::FileserverId;
-use crate::model::wire::{CopyAnswer, RefusalCode, ReplicateRequest};
-use crate::worker::facts::Facts;
-use crate::worker::outcome::{Outcome, refused};
+use crate::model::wire::{CopyResponse, RpcErrorCode, ReplicateRequest};
+use crate::worker::snapshot::RepositorySnapshot;
+use crate::worker::outcome::{StepOutcome, rpc_error_code};
 
-pub(super) async fn replicate(task: &Task<'_>, facts: Facts) -> Done {
-    if task.attempt.plan.source_id.is_none() {
-        return keep(task, &facts).await;
+pub(super) async fn replicate(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    if ctx.attempt.plan.source_id.is_none() {
+        return retain_leaving(ctx, &snapshot).await;
     }
-    make(task, &facts, None).await
+    create_replica(ctx, &snapshot, None).await
 }
 
-/// Takes a copy back that was to leave. It reads, votes and is compared with each push as before: only SQL changes.
-async fn keep(task: &Task<'_>, facts: &Facts) -> Done {
-    let (db, id, here) = (&task.worker.database, task.repository(), task.here());
-    for round in 1..=task.worker.settings.rounds {
-        match stay(db, id, here, task.epoch()).await? {
-            Recorded::Written => {
-                let name = facts.name(here);
-                let message = format!("the copy on {name} was to leave and is needed again: it stays");
-                return Ok(Outcome::Succeeded { message, bytes: 0 });
+/// Returns a leaving replica to state `live`. It never stopped serving reads or voting, so only the
+/// database changes.
+async fn retain_leaving(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
+    let (db, id, destination) = (&ctx.worker.database, ctx.repository(), ctx.destination_id());
+    for round in 1..=ctx.worker.settings.max_rounds {
+        match reinstate(db, id, destination, ctx.epoch()).await? {
+            WriteOutcome::Written => {
+                let name = snapshot.name(destination);
+                let message = format!("kept the leaving replica on {name} because it is needed again");
+                return Ok(StepOutcome::Succeeded { message, bytes: 0 });
             }
-            Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
-            Recorded::Moved => {}
+            WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            WriteOutcome::RepositoryChanged => {}
         }
-        // A push is open, which ends, or it is no such copy any more.
-        let now = task.facts().await?;
-        let now = now.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
-        now.ends(&task.attempt.plan)?;
-        task.pause_pushes(round).await?;
+        // Either a push is open or the replica no longer qualifies.
+        let current = ctx.load_snapshot().await?;
+        let current = current.ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+        current.validate_plan(&ctx.attempt.plan)?;
+        ctx.pause_pushes(round).await?;
     }
-    let message = "a push was open each time the copy was to be kept; the next evaluation looks again".into();
-    Ok(Outcome::Succeeded { message, bytes: 0 })
+    let message = "concurrent pushes interrupted every try to keep the replica; the next evaluation will recheck".into();
+    Ok(StepOutcome::Succeeded { message, bytes: 0 })
 }
 
-/// Makes one more replica; `leaves`: the one that no longer counts as soon as this one does.
-pub(super) async fn make(task: &Task<'_>, facts: &Facts, leaves: Option<FileserverId>) -> Done {
-    forget_leftovers(task, facts).await?;
-    let here = task.here();
-    let begun = begin_copy(&task.worker.database, task.repository(), here, task.epoch()).await?;
-    written(begun, "the repository was removed")?;
-    if let Some(source) = task.attempt.plan.source_id {
-        copied_from(&task.worker.database, task.repository(), here, source).await?;
+/// Creates a replica. `leaving` is the replica that stops counting as soon as the new one counts.
+pub(super) async fn create_replica(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, leaving: Option<FileserverId>) -> StepResult {
+    abandon_incomplete(ctx, snapshot).await?;
+    let destination = ctx.destination_id();
+    let recorded = begin_copy(&ctx.worker.database, ctx.repository(), destination, ctx.epoch()).await?;
+    require_written(recorded, "the repository was removed")?;
+    if let Some(source) = ctx.attempt.plan.source_id {
+        record_source(&ctx.worker.database, ctx.repository(), destination, source).await?;
     }
-    let mut answer = copy(task, facts).await?;
-    let equal = publish(task, Some(&mut answer), leaves).await?;
-    let mut message = answer.message;
-    if !equal {
-        message.push_str("; something was pushed meanwhile, the next evaluation looks again");
+    let mut response = transfer(ctx, snapshot).await?;
+    let in_sync = publish(ctx, Some(&mut response), leaving).await?;
+    let mut message = response.message;
+    if !in_sync {
+        message.push_str("; a push arrived meanwhile, the next evaluation will recheck");
     }
-    Ok(Outcome::Succeeded { message: with_size(message, answer.moved), bytes: answer.moved })
+    Ok(StepOutcome::Succeeded { message: with_size(message, response.moved), bytes: response.moved })
 }
 
-/// Only one attempt works on a repository at a time, and that is this one: a half-made copy
-/// elsewhere is what a lost attempt left behind.
-async fn forget_leftovers(task: &Task<'_>, facts: &Facts) -> Result<(), Outcome> {
-    let here = task.here();
-    let left = facts.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
-    for replica in left.filter(|replica| replica.fileserver_id != here) {
-        let at = replica.fileserver_id;
-        abandon_copy(&task.worker.database, task.repository(), at, task.epoch()).await?;
-        tracing::info!(fileserver.name = facts.name(at), "a half-made copy of a lost attempt is forgotten");
+/// Deletes the rows of incomplete replicas on other fileservers. Only one attempt runs per
+/// repository, so they belong to lost attempts.
+async fn abandon_incomplete(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<(), StepOutcome> {
+    let destination = ctx.destination_id();
+    let incomplete = snapshot.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
+    for replica in incomplete.filter(|replica| replica.fileserver_id != destination) {
+        let fileserver_id = replica.fileserver_id;
+        abandon_copy(&ctx.worker.database, ctx.repository(), fileserver_id, ctx.epoch()).await?;
+        tracing::info!(fileserver.name = snapshot.name(fileserver_id), "abandoned the incomplete replica of a lost attempt");
     }
     Ok(())
 }
 
-async fn copy(task: &Task<'_>, facts: &Facts) -> Result<CopyAnswer, Outcome> {
-    let facts = &task.vouch_for_source(facts).await?;
-    let ask =
-        ReplicateRequest { identity: facts.identity(), bytes_per_second: task.attempt.plan.bytes_per_second };
-    let to = &task.ends.destination;
+async fn transfer(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
+    let snapshot = &ctx.confirm_source(snapshot).await?;
+    let request =
+        ReplicateRequest { identity: snapshot.identity(), bytes_per_second: ctx.attempt.plan.bytes_per_second };
+    let endpoint = &ctx.endpoints.destination;
     let copied =
-        task.agents().replicate(to, task.source()?, task.repository(), task.epoch(), &ask, task.watch).await;
+        ctx.agents().replicate(endpoint, ctx.source()?, ctx.repository(), ctx.epoch(), &request, ctx.watch).await;
     match copied {
-        Err(error) if refused(&error) == Some(RefusalCode::Exists) => adopt(task, facts).await,
-        other => other.map_err(|error| task.failed_copy(error)),
+        Err(error) if rpc_error_code(&error) == Some(RpcErrorCode::Exists) => adopt(ctx, snapshot).await,
+        other => other.map_err(|error| ctx.transfer_error(error)),
     }
 }
 
-/// Takes over a copy that stands there already. Its checksum is one of references: whether the objects are there is seen
-/// when it is brought.
-async fn adopt(task: &Task<'_>, facts: &Facts) -> Result<CopyAnswer, Outcome> {
-    if let Some(name) = task.name_there().await?.filter(|name| *name != facts.repository.name) {
-        let (here, id) = (facts.name(task.here()), task.repository());
-        return Err(Outcome::failed(format!(
-            "{here} has a copy with the number {id} that says it is {name}: nothing is overwritten, a person decides"
+/// Adopts a replica that already exists on the destination. Its checksum covers only refs, so a
+/// resync checks its objects.
+async fn adopt(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
+    if let Some(name) = ctx.stored_repository_name().await?.filter(|name| *name != snapshot.repository.name) {
+        let (destination, id) = (snapshot.name(ctx.destination_id()), ctx.repository());
+        return Err(StepOutcome::failed(format!(
+            "{destination} has a replica with ID {id} that belongs to {name}: nothing was overwritten; an operator must resolve this"
         )));
     }
-    let mut answer = bring(task, facts).await?;
-    answer.message = format!("the copy of an earlier attempt was brought up to date: {}", answer.message);
-    Ok(answer)
+    let mut response = sync_from_source(ctx, snapshot).await?;
+    response.message = format!("updated the replica left by an earlier attempt: {}", response.message);
+    Ok(response)
 }
 
 /// Makes the new replica live and returns whether it is in sync. `copied` is the result of this
 /// attempt's transfer, if it made one; the replica then catches up first. If pushes invalidate
 /// every try, the replica stays in state `creating` and the next attempt continues with it.
 pub(super) async fn publish(
-    task: &Task<'_>,
-    mut copied: Option<&mut CopyAnswer>,
-    leaves: Option<FileserverId>,
-) -> Result<bool, Outcome> {
-    let here = task.here();
-    for round in 1..=task.worker.settings.rounds {
-        let facts = match copied.as_deref_mut() {
-            Some(copied) => catch_up(task, copied, round).await?,
-            None => task.current_facts().await?,
+    ctx: &StepContext<'_>,
+    mut copied: Option<&mut CopyResponse>,
+    leaving: Option<FileserverId>,
+) -> Result<bool, StepOutcome> {
+    let destination = ctx.destination_id();
+    for round in 1..=ctx.worker.settings.max_rounds {
+        let snapshot = match copied.as_deref_mut() {
+            Some(copied) => catch_up(ctx, copied, round).await?,
+            None => ctx.current_snapshot().await?,
         };
-        let bytes = copied.as_ref().map_or(facts.repository.bytes, |copied| copied.bytes);
-        let seen = task.checksum(&task.ends.destination, facts.fence).await;
-        let seen = seen.map_err(|error| Outcome::of_call(error, None))?;
-        if seen.journal_version > facts.repository.version {
-            return Err(ahead(task, &facts, here, seen.journal_version).await);
+        let bytes = copied.as_ref().map_or(snapshot.repository.bytes, |copied| copied.bytes);
+        let response = ctx.checksum(&ctx.endpoints.destination, snapshot.fence).await;
+        let response = response.map_err(|error| StepOutcome::from_rpc_error(error, None))?;
+        if response.journal_version > snapshot.repository.version {
+            return Err(replica_ahead_outcome(ctx, &snapshot, destination, response.journal_version).await);
         }
-        let taken = Taken {
-            fileserver_id: here,
-            checksum: Some(seen.checksum),
+        let checksum_record = ReplicaMeasurement {
+            fileserver_id: destination,
+            checksum: Some(response.checksum),
             bytes: Some(bytes),
-            packs_loose: None,
+            pack_stats: None,
             verified_generation: Some(0),
         };
-        let version = facts.repository.version;
-        let done =
-            finish_move(&task.worker.database, task.repository(), version, task.epoch(), &taken, leaves)
+        let version = snapshot.repository.version;
+        let recorded =
+            finish_move(&ctx.worker.database, ctx.repository(), version, ctx.epoch(), &checksum_record, leaving)
                 .await?;
-        match done {
-            Recorded::Written => return Ok(Some(seen.checksum) == facts.repository.checksum),
-            Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
-            Recorded::Moved => task.pause_pushes(round).await?,
+        match recorded {
+            WriteOutcome::Written => return Ok(Some(response.checksum) == snapshot.repository.checksum),
+            WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
     }
-    if leaves.is_some() {
-        // Nobody needs that copy: it is forgotten, and another repository is moved.
-        return Err(Outcome::failed("pushes came in between each time the copy was to be published"));
+    if leaving.is_some() {
+        // A move is optional, so abandon this replica and let another repository move.
+        return Err(StepOutcome::failed("concurrent pushes interrupted every try to publish the replica"));
     }
     Ok(false)
 }
 
-fn written(recorded: Recorded, moved: &str) -> Result<(), Outcome> {
+fn require_written(recorded: WriteOutcome, stale_message: &str) -> Result<(), StepOutcome> {
     match recorded {
-        Recorded::Written => Ok(()),
-        Recorded::Moved => Err(Outcome::Stale(moved.into())),
-        Recorded::OldEpoch => Err(Outcome::NotOurs("a newer attempt has the repository".into())),
+        WriteOutcome::Written => Ok(()),
+        WriteOutcome::RepositoryChanged => Err(StepOutcome::Stale(stale_message.into())),
+        WriteOutcome::StaleEpoch => Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
     }
 }

@@ -1,48 +1,48 @@
-//! Resume: finish or undo what was begun and is worked on by nobody.
+//! The resume step: finishes or rolls back an interrupted replica creation or removal.
 //!
-//! A removal is finished, or taken back where its copy is needed by now. A copy that stands whole on its disk with the
-//! definitive checksum, its objects too, becomes a replica; of any other the row is forgotten, and what lies on the disk
-//! is then an untracked copy, or staging that its agent clears.
+//! A removal is finished unless the replica is needed again. A new replica goes live if it is
+//! complete on disk, including its objects, and has the authoritative checksum. Otherwise its row
+//! is deleted, which leaves an orphaned replica or a staging directory that the agent cleans up.
 
-use super::{Done, Task, copy_is_bad, remove, replicate, verify};
+use super::{StepResult, StepContext, is_corrupt_or_missing, remove, replicate, verify};
 use crate::database::replicas::abandon_copy;
 use crate::fleet::CallError;
 use crate::model::fleet::ReplicaState;
-use crate::worker::facts::Facts;
-use crate::worker::outcome::Outcome;
+use crate::worker::snapshot::RepositorySnapshot;
+use crate::worker::outcome::StepOutcome;
 
-pub(super) async fn resume(task: &Task<'_>, facts: Facts) -> Done {
-    let here = task.here();
-    match facts.replica(here).map(|replica| replica.state) {
-        Some(ReplicaState::Creating) => creating(task, &facts).await,
-        Some(ReplicaState::Removing) => remove::finish(task, &facts).await,
-        _ => Err(Outcome::Stale("nothing is half done there any more".into())),
+pub(super) async fn resume(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    let fileserver_id = ctx.destination_id();
+    match snapshot.replica(fileserver_id).map(|replica| replica.state) {
+        Some(ReplicaState::Creating) => resume_creation(ctx, &snapshot).await,
+        Some(ReplicaState::Removing) => remove::finish(ctx, &snapshot).await,
+        _ => Err(StepOutcome::Stale("no interrupted operation is left to resume".into())),
     }
 }
 
-async fn creating(task: &Task<'_>, facts: &Facts) -> Done {
-    if is_whole(task, facts).await? {
-        let message = if replicate::publish(task, None, None).await? {
-            "the copy was whole, and is a replica now"
+async fn resume_creation(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> StepResult {
+    if is_complete(ctx, snapshot).await? {
+        let message = if replicate::publish(ctx, None, None).await? {
+            "the replica was complete and is now live"
         } else {
-            "the copy was whole; something was pushed meanwhile, the next evaluation looks again"
+            "the replica was complete; a push arrived meanwhile, the next evaluation will recheck"
         };
-        return Ok(Outcome::Succeeded { message: message.into(), bytes: 0 });
+        return Ok(StepOutcome::Succeeded { message: message.into(), bytes: 0 });
     }
-    let here = task.here();
-    super::scrub::written(abandon_copy(&task.worker.database, task.repository(), here, task.epoch()).await?)?;
-    Ok(Outcome::Succeeded { message: "the copy was not whole, and is forgotten".into(), bytes: 0 })
+    let fileserver_id = ctx.destination_id();
+    super::scrub::require_written(abandon_copy(&ctx.worker.database, ctx.repository(), fileserver_id, ctx.epoch()).await?)?;
+    Ok(StepOutcome::Succeeded { message: "the replica was incomplete and has been abandoned".into(), bytes: 0 })
 }
 
-async fn is_whole(task: &Task<'_>, facts: &Facts) -> Result<bool, Outcome> {
-    let seen = match task.checksum(&task.ends.destination, facts.fence).await {
-        Ok(seen) => seen,
-        Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => return Ok(false),
-        Err(error) => return Err(Outcome::of_call(error, None)),
+async fn is_complete(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<bool, StepOutcome> {
+    let response = match ctx.checksum(&ctx.endpoints.destination, snapshot.fence).await {
+        Ok(response) => response,
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => return Ok(false),
+        Err(error) => return Err(StepOutcome::from_rpc_error(error, None)),
     };
-    if Some(seen.checksum) != facts.repository.checksum {
+    if Some(response.checksum) != snapshot.repository.checksum {
         return Ok(false);
     }
-    // That is one of references: nobody has looked at the objects yet.
-    Ok(verify::look(task, facts).await?.problem.is_none())
+    // The checksum covers only refs. The objects have not been checked yet.
+    Ok(verify::request_verify(ctx, snapshot).await?.problem.is_none())
 }

@@ -1,76 +1,77 @@
-//! Resync: bring an existing replica to the definitive references, objects included.
+//! The resync step: updates an existing replica to the authoritative refs, including their objects.
 //!
-//! A replica that cannot be updated in place is rebuilt from a verified source and quarantined.
+//! A replica that cannot be updated in place is quarantined and rebuilt from a verified source.
 
 use super::compare::compare_all;
-use super::scrub::{deep, written};
-use super::{Done, Task};
-use crate::database::tidying;
+use super::scrub::{record_scrub, require_written};
+use super::{StepResult, StepContext};
+use crate::database::maintenance;
 use crate::fleet::CallError;
-use crate::model::wire::{ChecksumRequest, CopyAnswer, RefusalCode, ResyncRequest};
-use crate::worker::facts::Facts;
-use crate::worker::lease::size;
-use crate::worker::outcome::{Outcome, refused};
+use crate::model::wire::{ChecksumRequest, CopyResponse, RpcErrorCode, ResyncRequest};
+use crate::worker::snapshot::RepositorySnapshot;
+use crate::worker::lease::format_size;
+use crate::worker::outcome::{StepOutcome, rpc_error_code};
 
-pub(super) async fn resync(task: &Task<'_>, facts: Facts) -> Done {
-    let mut answer = bring(task, &facts).await?;
-    let equal = compare_all(task, &mut answer).await?;
-    let mut message = answer.message;
-    if !equal {
-        message.push_str("; it does not have the definitive checksum yet, the next evaluation looks again");
+pub(super) async fn resync(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    let mut response = sync_from_source(ctx, &snapshot).await?;
+    let in_sync = compare_all(ctx, &mut response).await?;
+    let mut message = response.message;
+    if !in_sync {
+        message.push_str("; the replica does not have the authoritative checksum yet, the next evaluation will recheck");
     }
-    Ok(Outcome::Succeeded { message: with_size(message, answer.moved), bytes: answer.moved })
+    Ok(StepOutcome::Succeeded { message: with_size(message, response.moved), bytes: response.moved })
 }
 
-/// Updates the destination from the source. Rebuilds it if it is known to be corrupt, or if the update fails again after
-/// the source has passed verification. The agent never rebuilds a replica that is ahead of the database.
-pub(super) async fn bring(task: &Task<'_>, facts: &Facts) -> Result<CopyAnswer, Outcome> {
-    let facts = task.vouch_for_source(facts).await?;
-    let is_corrupt = facts.replica(task.here()).is_some_and(|replica| replica.damage.is_some());
-    if !is_corrupt && let Some(response) = try_in_place(task, &facts).await? {
+/// Updates the destination from the source. Rebuilds it if it is known to be corrupt, or if the
+/// update fails again after the source has passed verification. The agent never rebuilds a replica
+/// that is ahead of the database.
+pub(super) async fn sync_from_source(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
+    let snapshot = ctx.confirm_source(snapshot).await?;
+    let is_corrupt = snapshot.replica(ctx.destination_id()).is_some_and(|replica| replica.corruption.is_some());
+    if !is_corrupt && let Some(response) = try_in_place(ctx, &snapshot).await? {
         return Ok(response);
     }
-    let facts = verify_source(task, &facts, Depth::Quick).await?;
-    if !is_corrupt && let Some(response) = try_in_place(task, &facts).await? {
+    let snapshot = verify_source(ctx, &snapshot, VerifyDepth::Quick).await?;
+    if !is_corrupt && let Some(response) = try_in_place(ctx, &snapshot).await? {
         return Ok(response);
     }
-    rebuild(task, &facts).await
+    rebuild(ctx, &snapshot).await
 }
 
 /// Returns `None` if the resync failed in a way that a fault in either replica could explain.
-async fn try_in_place(task: &Task<'_>, facts: &Facts) -> Result<Option<CopyAnswer>, Outcome> {
-    use RefusalCode::{Damaged, Failed, NotFound, SourceFailed};
-    match call(task, facts, false).await {
+async fn try_in_place(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<Option<CopyResponse>, StepOutcome> {
+    use RpcErrorCode::{Corrupt, Failed, NotFound, SourceFailed};
+    match send_resync(ctx, snapshot, false).await {
         Ok(response) => Ok(Some(response)),
-        Err(error) if matches!(refused(&error), Some(Damaged | NotFound | SourceFailed | Failed)) => {
+        Err(error) if matches!(rpc_error_code(&error), Some(Corrupt | NotFound | SourceFailed | Failed)) => {
             tracing::warn!(%error, "resync in place failed");
             Ok(None)
         }
-        Err(error) => Err(diagnose(task, facts, error).await),
+        Err(error) => Err(diagnose(ctx, snapshot, error).await),
     }
 }
 
 /// Replaces the destination with a full copy of the source. The agent quarantines the old replica.
-async fn rebuild(task: &Task<'_>, facts: &Facts) -> Result<CopyAnswer, Outcome> {
-    let response = match call(task, facts, true).await {
+async fn rebuild(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<CopyResponse, StepOutcome> {
+    let response = match send_resync(ctx, snapshot, true).await {
         Ok(response) => response,
-        Err(error) => return Err(diagnose(task, facts, error).await),
+        Err(error) => return Err(diagnose(ctx, snapshot, error).await),
     };
-    written(tidying::rebuilt(&task.worker.database, task.repository(), task.here(), task.epoch()).await?)?;
+    require_written(maintenance::record_rebuild(&ctx.worker.database, ctx.repository(), ctx.destination_id(), ctx.epoch()).await?)?;
     Ok(response)
 }
 
-/// Maps a failed transfer to an outcome. The source is blamed only if its own verification fails: the network or the
-/// destination's disk can also corrupt data.
-async fn diagnose(task: &Task<'_>, facts: &Facts, error: CallError) -> Outcome {
-    let depth = match refused(&error) {
-        Some(RefusalCode::SourceDamaged) => Depth::Full,
-        Some(RefusalCode::SourceFailed) => Depth::Quick,
-        _ => return Outcome::of_call(error, None),
+/// Maps a failed transfer to an outcome. The source is blamed only if its own verification fails:
+/// the network or the destination's disk can also corrupt data.
+async fn diagnose(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, error: CallError) -> StepOutcome {
+    let depth = match rpc_error_code(&error) {
+        Some(RpcErrorCode::SourceCorrupt) => VerifyDepth::Full,
+        Some(RpcErrorCode::SourceFailed) => VerifyDepth::Quick,
+        _ => return StepOutcome::from_rpc_error(error, None),
     };
-    match verify_source(task, facts, depth).await {
+    match verify_source(ctx, snapshot, depth).await {
         Ok(_) => {
-            Outcome::failed(format!("the transfer failed although the source passed verification: {error}"))
+            StepOutcome::failed(format!("the transfer failed although the source passed verification: {error}"))
         }
         Err(outcome) => outcome,
     }
@@ -78,60 +79,62 @@ async fn diagnose(task: &Task<'_>, facts: &Facts, error: CallError) -> Outcome {
 
 /// How thoroughly a source is verified.
 #[derive(Clone, Copy)]
-enum Depth {
-    /// Refs, tips and pack trailers. The agent upgrades this to a scrub if a read of the replica has failed.
+enum VerifyDepth {
+    /// Refs, tips and pack trailers. The agent upgrades this to a scrub if a read of the replica
+    /// has failed.
     Quick,
     /// Every object.
     Full,
 }
 
-async fn call(task: &Task<'_>, facts: &Facts, rebuild: bool) -> Result<CopyAnswer, CallError> {
-    let Some(source) = &task.ends.source else { return Err(CallError::Cancelled) };
-    let ask = request(task, facts, rebuild);
-    let to = &task.ends.destination;
-    task.agents().resync(to, source, task.repository(), task.epoch(), &ask, task.watch).await
+async fn send_resync(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, rebuild: bool) -> Result<CopyResponse, CallError> {
+    let Some(source) = &ctx.endpoints.source else { return Err(CallError::Cancelled) };
+    let resync_request = request(ctx, snapshot, rebuild);
+    let destination = &ctx.endpoints.destination;
+    ctx.agents().resync(destination, source, ctx.repository(), ctx.epoch(), &resync_request, ctx.watch).await
 }
 
-/// Verifies the source's disk before a copy is set aside in its favour. Damage to its objects is written down for it:
-/// it is no source any more, and made anew itself. It may take long, and pushes go on meanwhile: returns what is true
-/// afterwards.
-async fn verify_source(task: &Task<'_>, facts: &Facts, depth: Depth) -> Result<Facts, Outcome> {
-    let (source, blame) = (task.source()?, task.attempt.plan.source_id);
-    // The agent rejects a fence older than its own, and pushes may have advanced it during the transfer.
-    let fence = task.facts().await?.map_or(facts.fence, |now| now.fence);
-    let (id, request) = (task.repository(), ChecksumRequest { fence: Some(fence) });
-    let seen = match depth {
-        Depth::Quick => task.agents().verify(source, id, task.epoch(), &request, task.watch).await,
-        Depth::Full => task.agents().scrub(source, id, task.epoch(), &request, task.watch).await,
+/// Verifies the source before the destination is quarantined in its favour. Object corruption is
+/// recorded, which disqualifies the source and causes its own rebuild. Pushes continue during the
+/// check, so a fresh snapshot is returned.
+async fn verify_source(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, depth: VerifyDepth) -> Result<RepositorySnapshot, StepOutcome> {
+    let (source, blame) = (ctx.source()?, ctx.attempt.plan.source_id);
+    // The agent rejects a fence older than its own, and pushes may have advanced it during the
+    // transfer.
+    let fence = ctx.load_snapshot().await?.map_or(snapshot.fence, |current| current.fence);
+    let (id, request) = (ctx.repository(), ChecksumRequest { fence: Some(fence) });
+    let response = match depth {
+        VerifyDepth::Quick => ctx.agents().verify(source, id, ctx.epoch(), &request, ctx.watch).await,
+        VerifyDepth::Full => ctx.agents().scrub(source, id, ctx.epoch(), &request, ctx.watch).await,
     };
-    let seen = seen.map_err(|error| Outcome::of_call(error, blame))?;
-    if let Some(at) = blame {
-        deep(task, at, &seen).await?;
+    let response = response.map_err(|error| StepOutcome::from_rpc_error(error, blame))?;
+    if let Some(source_id) = blame {
+        record_scrub(ctx, source_id, &response).await?;
     }
-    if let Some(problem) = seen.problem {
-        return Err(Outcome::BadSource { message: format!("the source {}: {problem}", source.name), blame });
+    if let Some(problem) = response.problem {
+        return Err(StepOutcome::BadSource { message: format!("source replica on {}: {problem}", source.name), blame });
     }
-    let now =
-        task.facts().await?.ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
-    now.ends(&task.attempt.plan)?;
-    if seen.checksum.is_none() || seen.checksum != now.repository.checksum {
-        return task.vouch_for_source(&now).await;
+    let current =
+        ctx.load_snapshot().await?.ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+    current.validate_plan(&ctx.attempt.plan)?;
+    if response.checksum.is_none() || response.checksum != current.repository.checksum {
+        return ctx.confirm_source(&current).await;
     }
-    Ok(now)
+    Ok(current)
 }
 
-/// Builds the request for a full resync at the version in `facts`.
-pub(super) fn request(task: &Task<'_>, facts: &Facts, rebuild: bool) -> ResyncRequest {
+/// Builds the request for a full resync at the snapshot's version.
+pub(super) fn request(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot, rebuild: bool) -> ResyncRequest {
     ResyncRequest {
-        identity: facts.identity(),
-        fence: Some(facts.fence),
-        bytes_per_second: task.attempt.plan.bytes_per_second,
+        identity: snapshot.identity(),
+        fence: Some(snapshot.fence),
+        bytes_per_second: ctx.attempt.plan.bytes_per_second,
         rebuild,
         incremental: false,
     }
 }
 
-/// A message with how much was moved, where something was.
-pub(super) fn with_size(message: String, moved: i64) -> String {
-    if moved > 0 { format!("{message} ({})", size(moved)) } else { message }
+/// Appends the transferred size to a message, unless it is zero.
+pub(super) fn with_size(message: String, transferred: i64) -> String {
+    if transferred > 0 { format!("{message} ({})", format_size(transferred)) } else { message }
 }

@@ -1,66 +1,68 @@
-//! Salvage: a resync without a healthy source. The destination merges the valid objects of all reachable replicas.
+//! Salvage: a resync without a healthy source. The destination merges the valid objects of all
+//! reachable replicas.
 //!
 //! Ordinary resyncs then rebuild the other replicas from the result.
 
-use super::compare::ahead;
+use super::compare::replica_ahead_outcome;
 use super::resync::with_size;
-use super::scrub::written;
+use super::scrub::require_written;
 use super::verify::verify;
-use super::{Done, Task};
-use crate::database::tidying;
+use super::{StepResult, StepContext};
+use crate::database::maintenance;
 use crate::fleet::CallError;
-use crate::model::grant::End;
-use crate::model::wire::{RefusalCode, SalvageRequest};
-use crate::worker::facts::{Facts, reachable};
-use crate::worker::outcome::Outcome;
+use crate::model::grant::Endpoint;
+use crate::model::wire::{RpcErrorCode, SalvageRequest};
+use crate::worker::snapshot::{RepositorySnapshot, reachable_endpoint};
+use crate::worker::outcome::StepOutcome;
 
-pub(super) async fn salvage(task: &Task<'_>, facts: Facts) -> Done {
-    let has_source = facts.replicas.iter().any(|replica| facts.is_definitive(replica.fileserver_id));
-    let Some(checksum) = facts.repository.checksum.filter(|_| !has_source) else {
-        return Err(Outcome::Stale("the repository no longer needs to be salvaged".into()));
+pub(super) async fn salvage(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    let has_source = snapshot.replicas.iter().any(|replica| snapshot.is_authoritative(replica.fileserver_id));
+    let Some(checksum) = snapshot.repository.checksum.filter(|_| !has_source) else {
+        return Err(StepOutcome::Stale("the repository no longer needs to be salvaged".into()));
     };
-    let (id, to) = (task.repository(), &task.ends.destination);
-    let sources = sources(task, &facts).await?;
+    let (id, destination) = (ctx.repository(), &ctx.endpoints.destination);
+    let sources = sources(ctx, &snapshot).await?;
     let request = SalvageRequest {
-        identity: facts.identity(),
+        identity: snapshot.identity(),
         checksum,
-        fence: facts.fence,
-        bytes_per_second: task.attempt.plan.bytes_per_second,
+        fence: snapshot.fence,
+        bytes_per_second: ctx.attempt.plan.bytes_per_second,
         source_grants: sources
             .iter()
-            .map(|from| task.agents().source_grant(to, from, id, task.epoch()))
+            .map(|from| ctx.agents().source_grant(destination, from, id, ctx.epoch()))
             .collect(),
     };
-    let response = match task.agents().salvage(to, task.epoch(), &request, task.watch).await {
-        Err(CallError::Refused(error)) if error.code == RefusalCode::Damaged => {
-            return Err(Outcome::failed(format!(
+    let response = match ctx.agents().salvage(destination, ctx.epoch(), &request, ctx.watch).await {
+        Err(CallError::Rejected(error)) if error.code == RpcErrorCode::Corrupt => {
+            return Err(StepOutcome::failed(format!(
                 "unrecoverable here: salvage from {} of {} replicas failed and changed nothing: {}; \
                  bring offline fileservers back or restore a backup",
                 sources.len() + 1,
-                facts.replicas.len(),
+                snapshot.replicas.len(),
                 error.message
             )));
         }
-        result => result.map_err(|error| Outcome::of_call(error, None))?,
+        result => result.map_err(|error| StepOutcome::from_rpc_error(error, None))?,
     };
-    written(tidying::rebuilt(&task.worker.database, id, task.here(), task.epoch()).await?)?;
-    verify(task, facts).await?;
-    Ok(Outcome::Succeeded { message: with_size(response.message, response.moved), bytes: response.moved })
+    require_written(maintenance::record_rebuild(&ctx.worker.database, id, ctx.destination_id(), ctx.epoch()).await?)?;
+    verify(ctx, snapshot).await?;
+    Ok(StepOutcome::Succeeded { message: with_size(response.message, response.moved), bytes: response.moved })
 }
 
-/// Returns the other reachable replicas. Fails if one is ahead of the database, whose checksum is then out of date.
-async fn sources(task: &Task<'_>, facts: &Facts) -> Result<Vec<End>, Outcome> {
+/// Returns the other reachable replicas. Fails if one is ahead of the database, whose checksum is
+/// then out of date.
+async fn sources(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<Vec<Endpoint>, StepOutcome> {
     let mut sources = Vec::new();
-    for replica in &facts.replicas {
+    for replica in &snapshot.replicas {
         let id = replica.fileserver_id;
-        let Ok(source) = reachable(facts.fileservers.get(&id), id) else { continue };
-        if id == task.here() {
+        let Ok(source) = reachable_endpoint(snapshot.fileservers.get(&id), id) else { continue };
+        if id == ctx.destination_id() {
             continue;
         }
-        if let Ok(response) = task.checksum(&source, facts.fence).await
-            && response.journal_version > facts.repository.version
+        if let Ok(response) = ctx.checksum(&source, snapshot.fence).await
+            && response.journal_version > snapshot.repository.version
         {
-            return Err(ahead(task, facts, id, response.journal_version).await);
+            return Err(replica_ahead_outcome(ctx, snapshot, id, response.journal_version).await);
         }
         sources.push(source);
     }

@@ -1,56 +1,58 @@
-//! Scrub: check every object of a replica, and write what was seen.
+//! The scrub step: checks every object of a replica and records the result.
 //!
-//! It may take hours, and pushes go on meanwhile. What it found wrong is wrong at every version; what it found well
-//! is noted, and the checksum is compared as a verification does.
+//! A scrub can take hours and runs alongside pushes. Corruption is recorded regardless of version.
+//! A clean result is recorded too, and the checksum is then compared as in the verify step.
 
-use super::verify::{bad, settle};
-use super::{Done, Task, copy_is_bad};
-use crate::database::replicas::Recorded;
-use crate::database::tidying;
+use super::verify::{unreadable_response, record_verification};
+use super::{StepResult, StepContext, is_corrupt_or_missing};
+use crate::database::replicas::WriteOutcome;
+use crate::database::maintenance;
 use crate::fleet::CallError;
 use crate::model::id::FileserverId;
-use crate::model::wire::{ChecksumRequest, VerifyAnswer};
-use crate::worker::facts::Facts;
-use crate::worker::outcome::Outcome;
+use crate::model::wire::{ChecksumRequest, VerifyResponse};
+use crate::worker::snapshot::RepositorySnapshot;
+use crate::worker::outcome::StepOutcome;
 
-pub(super) async fn scrub(task: &Task<'_>, facts: Facts) -> Done {
-    let mut seen = look(task, &facts).await?;
-    // The agent stops at the first problem, so more corruption may remain. Recording the replica as corrupt completes the
-    // scrub and forces a rebuild. Otherwise the scrub would stay due after the resync and back off as ineffective.
-    seen.deep |= seen.problem.is_some();
-    settle(task, facts, seen).await
+pub(super) async fn scrub(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    let mut response = request_scrub(ctx, &snapshot).await?;
+    // The agent stops at the first problem, so more corruption may remain. Recording the replica as
+    // corrupt completes the scrub and forces a rebuild. Otherwise the scrub would stay due after
+    // the resync and back off as ineffective.
+    response.deep |= response.problem.is_some();
+    record_verification(ctx, snapshot, response).await
 }
 
-async fn look(task: &Task<'_>, facts: &Facts) -> Result<VerifyAnswer, Outcome> {
-    let ask = ChecksumRequest { fence: Some(facts.fence) };
-    let to = &task.ends.destination;
-    match task.agents().scrub(to, task.repository(), task.epoch(), &ask, task.watch).await {
-        Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => Ok(bad(refusal.message)),
-        other => other.map_err(|error| Outcome::of_call(error, None)),
+async fn request_scrub(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<VerifyResponse, StepOutcome> {
+    let request = ChecksumRequest { fence: Some(snapshot.fence) };
+    let destination = &ctx.endpoints.destination;
+    match ctx.agents().scrub(destination, ctx.repository(), ctx.epoch(), &request, ctx.watch).await {
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => Ok(unreadable_response(rejection.message)),
+        other => other.map_err(|error| StepOutcome::from_rpc_error(error, None)),
     }
 }
 
-/// Writes what a look at every object of a copy found, if its agent took one. With damage that is all there is to say.
-pub(super) async fn deep(
-    task: &Task<'_>,
-    at: FileserverId,
-    seen: &VerifyAnswer,
-) -> Result<Option<Outcome>, Outcome> {
-    if !seen.deep {
+/// Records the result of a full object check, if the agent ran one. Returns the final outcome if it
+/// found corruption.
+pub(super) async fn record_scrub(
+    ctx: &StepContext<'_>,
+    fileserver_id: FileserverId,
+    response: &VerifyResponse,
+) -> Result<Option<StepOutcome>, StepOutcome> {
+    if !response.deep {
         return Ok(None);
     }
-    let (db, repository) = (&task.worker.database, task.repository());
-    let Some(words) = &seen.problem else {
-        return written(tidying::scrubbed(db, repository, at, task.epoch()).await?).map(|()| None);
+    let (db, repository) = (&ctx.worker.database, ctx.repository());
+    let Some(problem) = &response.problem else {
+        return require_written(maintenance::record_scrub(db, repository, fileserver_id, ctx.epoch()).await?).map(|()| None);
     };
-    written(tidying::damaged(db, repository, at, task.epoch(), words, seen.generation).await?)?;
-    Ok(Some(Outcome::Succeeded { message: format!("damaged: {words}"), bytes: 0 }))
+    require_written(maintenance::record_corruption(db, repository, fileserver_id, ctx.epoch(), problem, response.generation).await?)?;
+    Ok(Some(StepOutcome::Succeeded { message: format!("corrupt: {problem}"), bytes: 0 }))
 }
 
-pub(super) fn written(recorded: Recorded) -> Result<(), Outcome> {
+pub(super) fn require_written(recorded: WriteOutcome) -> Result<(), StepOutcome> {
     match recorded {
-        Recorded::Written => Ok(()),
-        Recorded::Moved => Err(Outcome::Stale("the repository was removed".into())),
-        Recorded::OldEpoch => Err(Outcome::NotOurs("a newer attempt has the repository".into())),
+        WriteOutcome::Written => Ok(()),
+        WriteOutcome::RepositoryChanged => Err(StepOutcome::Stale("the repository was removed".into())),
+        WriteOutcome::StaleEpoch => Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
     }
 }

@@ -1,74 +1,74 @@
-//! Verify: compare a replica with its disk, and write what was seen.
+//! The verify step: checks a replica on disk and records the result.
 
 use super::compare::is_outdated;
-use super::scrub::deep;
-use super::{Done, Task, copy_is_bad};
-use crate::database::replicas::{Packed, Recorded, Taken, record};
+use super::scrub::record_scrub;
+use super::{StepResult, StepContext, is_corrupt_or_missing};
+use crate::database::replicas::{PackStats, WriteOutcome, ReplicaMeasurement, record};
 use crate::fleet::CallError;
-use crate::model::wire::{ChecksumRequest, VerifyAnswer};
-use crate::worker::facts::Facts;
-use crate::worker::outcome::Outcome;
+use crate::model::wire::{ChecksumRequest, VerifyResponse};
+use crate::worker::snapshot::RepositorySnapshot;
+use crate::worker::outcome::StepOutcome;
 
-pub(super) async fn verify(task: &Task<'_>, facts: Facts) -> Done {
-    let seen = look(task, &facts).await?;
-    settle(task, facts, seen).await
+pub(super) async fn verify(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
+    let response = request_verify(ctx, &snapshot).await?;
+    record_verification(ctx, snapshot, response).await
 }
 
-/// Writes what was seen after these facts were read. Where something was pushed meanwhile, the copy is looked at
-/// again.
-pub(super) async fn settle(task: &Task<'_>, mut facts: Facts, mut seen: VerifyAnswer) -> Done {
-    for round in 1..=task.worker.settings.rounds {
-        if let Some(outcome) = deep(task, task.here(), &seen).await? {
+/// Records a verification that ran after the snapshot was taken. Verifies again if a push
+/// intervened.
+pub(super) async fn record_verification(ctx: &StepContext<'_>, mut snapshot: RepositorySnapshot, mut response: VerifyResponse) -> StepResult {
+    for round in 1..=ctx.worker.settings.max_rounds {
+        if let Some(outcome) = record_scrub(ctx, ctx.destination_id(), &response).await? {
             return Ok(outcome);
         }
-        let version = facts.repository.version;
-        let taken = [taken(task, &seen)];
-        let recorded = if is_outdated(task, &facts, task.here(), seen.journal_version).await? {
-            Recorded::Moved
+        let version = snapshot.repository.version;
+        let checksum_record = [checksum_record(ctx, &response)];
+        let recorded = if is_outdated(ctx, &snapshot, ctx.destination_id(), response.journal_version).await? {
+            WriteOutcome::RepositoryChanged
         } else {
-            record(&task.worker.database, task.repository(), version, task.epoch(), &taken).await?
+            record(&ctx.worker.database, ctx.repository(), version, ctx.epoch(), &checksum_record).await?
         };
         match recorded {
-            Recorded::Written => {
-                identify(task, &facts).await;
-                return Ok(Outcome::Succeeded { message: verdict(&facts, &seen), bytes: 0 });
+            WriteOutcome::Written => {
+                update_identity(ctx, &snapshot).await;
+                return Ok(StepOutcome::Succeeded { message: result_message(&snapshot, &response), bytes: 0 });
             }
-            Recorded::OldEpoch => return Err(Outcome::NotOurs("a newer attempt has the repository".into())),
-            Recorded::Moved => task.pause_pushes(round).await?,
+            WriteOutcome::StaleEpoch => return Err(StepOutcome::NotOwned("superseded by a newer attempt on the repository".into())),
+            WriteOutcome::RepositoryChanged => ctx.pause_pushes(round).await?,
         }
-        facts = task
-            .facts()
+        snapshot = ctx
+            .load_snapshot()
             .await?
-            .ok_or_else(|| Outcome::Stale("there is no such repository any more".into()))?;
-        // The copy may have become another one meanwhile.
-        facts.ends(&task.attempt.plan)?;
-        seen = look(task, &facts).await?;
+            .ok_or_else(|| StepOutcome::Stale("the repository no longer exists".into()))?;
+        // The replica's state may have changed meanwhile.
+        snapshot.validate_plan(&ctx.attempt.plan)?;
+        response = request_verify(ctx, &snapshot).await?;
     }
-    Err(Outcome::failed("pushes came in between each time the copy was verified"))
+    Err(StepOutcome::failed("concurrent pushes interrupted every verification of the replica"))
 }
 
-/// Has the agent write down what the copy is now, as after a rename: SQL may have to be rebuilt from it one day. A copy
-/// that cannot be told is told by its next verification.
-async fn identify(task: &Task<'_>, facts: &Facts) {
-    let told = task.agents().identify(&task.ends.destination, task.epoch(), &facts.identity()).await;
-    if let Err(error) = told {
-        tracing::debug!(error = &error as &dyn std::error::Error, "a copy was not told what it is");
-    }
-}
-
-/// What the agent sees. A copy that is gone is an answer too.
-pub(super) async fn look(task: &Task<'_>, facts: &Facts) -> Result<VerifyAnswer, Outcome> {
-    let ask = ChecksumRequest { fence: Some(facts.fence) };
-    let to = &task.ends.destination;
-    match task.agents().verify(to, task.repository(), task.epoch(), &ask, task.watch).await {
-        Err(CallError::Refused(refusal)) if copy_is_bad(refusal.code) => Ok(bad(refusal.message)),
-        other => other.map_err(|error| Outcome::of_call(error, None)),
+/// Updates the identity stored next to the replica, for example after a rename. The database may
+/// have to be rebuilt from it. On failure, the next verification tries again.
+async fn update_identity(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) {
+    let result = ctx.agents().put_identity(&ctx.endpoints.destination, ctx.epoch(), &snapshot.identity()).await;
+    if let Err(error) = result {
+        tracing::debug!(error = &error as &dyn std::error::Error, "cannot update the replica's identity");
     }
 }
 
-/// What is seen of a copy that is gone, or that cannot be opened.
-pub(super) fn bad(problem: String) -> VerifyAnswer {
-    VerifyAnswer {
+/// Requests a verification from the agent. A corrupt or missing replica is a result, not an error.
+pub(super) async fn request_verify(ctx: &StepContext<'_>, snapshot: &RepositorySnapshot) -> Result<VerifyResponse, StepOutcome> {
+    let request = ChecksumRequest { fence: Some(snapshot.fence) };
+    let destination = &ctx.endpoints.destination;
+    match ctx.agents().verify(destination, ctx.repository(), ctx.epoch(), &request, ctx.watch).await {
+        Err(CallError::Rejected(rejection)) if is_corrupt_or_missing(rejection.code) => Ok(unreadable_response(rejection.message)),
+        other => other.map_err(|error| StepOutcome::from_rpc_error(error, None)),
+    }
+}
+
+/// Builds the verification result for a replica that is missing or cannot be opened.
+pub(super) fn unreadable_response(problem: String) -> VerifyResponse {
+    VerifyResponse {
         checksum: None,
         problem: Some(problem),
         journal_version: 0,
@@ -76,31 +76,31 @@ pub(super) fn bad(problem: String) -> VerifyAnswer {
         packs: 0,
         loose: 0,
         indexed: false,
-        // It stays out of sync until it is made new, so no flag is needed any more.
+        // The replica stays out of sync until it is rebuilt, so clear all inventory flags.
         generation: i64::MAX,
         deep: false,
     }
 }
 
-fn taken(task: &Task<'_>, seen: &VerifyAnswer) -> Taken {
-    Taken {
-        fileserver_id: task.here(),
-        // Damage that leaves the references readable is damage all the same.
-        checksum: seen.checksum.filter(|_| seen.problem.is_none()),
-        bytes: seen.checksum.map(|_| seen.bytes),
-        packs_loose: seen.checksum.map(|_| Packed {
-            packs: seen.packs,
-            loose: seen.loose,
-            indexed: seen.indexed,
+fn checksum_record(ctx: &StepContext<'_>, response: &VerifyResponse) -> ReplicaMeasurement {
+    ReplicaMeasurement {
+        fileserver_id: ctx.destination_id(),
+        // A corrupt replica gets no checksum, even if its refs are readable.
+        checksum: response.checksum.filter(|_| response.problem.is_none()),
+        bytes: response.checksum.map(|_| response.bytes),
+        pack_stats: response.checksum.map(|_| PackStats {
+            packs: response.packs,
+            loose: response.loose,
+            indexed: response.indexed,
         }),
-        verified_generation: Some(seen.generation),
+        verified_generation: Some(response.generation),
     }
 }
 
-fn verdict(facts: &Facts, seen: &VerifyAnswer) -> String {
-    match (&seen.problem, seen.checksum) {
-        (Some(problem), _) => format!("damaged: {problem}"),
-        (None, checksum) if checksum.is_some() && checksum == facts.repository.checksum => "healthy".into(),
-        _ => "its references are not the definitive ones".into(),
+fn result_message(snapshot: &RepositorySnapshot, response: &VerifyResponse) -> String {
+    match (&response.problem, response.checksum) {
+        (Some(problem), _) => format!("corrupt: {problem}"),
+        (None, checksum) if checksum.is_some() && checksum == snapshot.repository.checksum => "healthy".into(),
+        _ => "refs differ from the authoritative refs".into(),
     }
 }

@@ -1,62 +1,65 @@
-//! The pushes. Names are below a place of each case's own; `!` before those that stand as they are, with the case's
-//! number for `#`. Values: `A`, `B`, `C` in a line, `T` a tag, `blob`, `tree`: there already. `N` after `C`, `P` after
-//! `N`, `S` after `A`, and `bad`, which no `fsck` lets pass: new with this push. `gone`: nowhere. `0`: none.
+//! Push conformance cases.
+//!
+//! Ref names are relative to a per-case namespace unless they start with `!`; there, `#` stands for
+//! the case number. Existing objects: the linear commits `A`, `B` and `C`, the tag `T`, `blob` and
+//! `tree`. New objects: `N` (child of `C`), `P` (child of `N`), `S` (child of `A`) and `bad` (fails
+//! `fsck`). `gone` is a missing object and `0` is the null ID.
 
-use super::first;
+use super::first_command;
 use super::wire::packet;
 use std::collections::BTreeMap;
 
-/// What follows the commands.
+/// The data sent after the commands.
 #[derive(Clone, Copy)]
 pub enum Pack {
-    /// What is new, thin.
+    /// A thin pack of the new objects.
     Thin,
-    /// All history.
-    Whole,
-    /// A pack of nothing.
+    /// The full history.
+    FullHistory,
+    /// A pack with no objects.
     Empty,
-    /// Not a byte.
+    /// No data.
     Nothing,
-    /// The thin one without its end.
-    Cut,
-    /// The thin one with a byte changed.
+    /// A truncated thin pack.
+    Truncated,
+    /// A thin pack with one byte changed.
     Flipped,
-    /// No pack.
+    /// Data that is not a pack.
     Garbage,
     /// New commits without their trees.
     CommitsOnly,
-    /// What is new without `N`.
+    /// The new objects except `N`.
     ParentMissing,
-    /// `S` too, which nobody asks for.
-    More,
-    /// These bytes are the whole push.
+    /// Also includes the unreferenced commit `S`.
+    ExtraObjects,
+    /// Raw bytes for the entire request.
     Raw(fn(&BTreeMap<&'static str, String>) -> Vec<u8>),
 }
 
-/// One push.
+/// One test push.
 pub struct Case {
     pub name: &'static str,
-    /// `name=value`, with commas between.
+    /// Initial refs as comma-separated `name=value` pairs.
     pub seeds: &'static str,
-    /// `old new name`, with semicolons between.
+    /// Semicolon-separated `old new name` commands.
     pub commands: &'static str,
     pub pack: Pack,
-    pub wishes: &'static str,
+    pub capabilities: &'static str,
 }
 
 const PLAIN: &str = "report-status";
 const ATOMIC: &str = "report-status atomic";
 
 const fn case(name: &'static str, seeds: &'static str, commands: &'static str, pack: Pack) -> Case {
-    Case { name, seeds, commands, pack, wishes: PLAIN }
+    Case { name, seeds, commands, pack, capabilities: PLAIN }
 }
 
 const fn atomic(name: &'static str, seeds: &'static str, commands: &'static str, pack: Pack) -> Case {
-    Case { name, seeds, commands, pack, wishes: ATOMIC }
+    Case { name, seeds, commands, pack, capabilities: ATOMIC }
 }
 
-const fn wishing(name: &'static str, wishes: &'static str) -> Case {
-    Case { name, seeds: "x=C", commands: "C N x", pack: Pack::Thin, wishes }
+const fn with_capabilities(name: &'static str, capabilities: &'static str) -> Case {
+    Case { name, seeds: "x=C", commands: "C N x", pack: Pack::Thin, capabilities }
 }
 
 const fn raw(
@@ -64,124 +67,124 @@ const fn raw(
     commands: &'static str,
     body: fn(&BTreeMap<&'static str, String>) -> Vec<u8>,
 ) -> Case {
-    Case { name, seeds: "", commands, pack: Pack::Raw(body), wishes: PLAIN }
+    Case { name, seeds: "", commands, pack: Pack::Raw(body), capabilities: PLAIN }
 }
 
-use Pack::{CommitsOnly, Cut, Empty, Flipped, Garbage, More, Nothing, ParentMissing, Thin, Whole};
+use Pack::{CommitsOnly, Truncated, Empty, Flipped, Garbage, ExtraObjects, Nothing, ParentMissing, Thin, FullHistory};
 
 pub const CASES: &[Case] = &[
-    // Good ones.
-    case("a branch of what is there", "", "0 B x", Empty),
-    case("a branch of what is new", "", "0 N x", Thin),
-    case("a branch of two new commits", "", "0 P x", Thin),
-    case("forward to what is there", "x=B", "B C x", Empty),
-    case("forward to what is new", "x=C", "C N x", Thin),
-    case("forced to the side", "x=C", "C S x", Thin),
-    case("forced back", "x=C", "C B x", Empty),
+    // Valid pushes.
+    case("create branch at existing commit", "", "0 B x", Empty),
+    case("create branch at new commit", "", "0 N x", Thin),
+    case("create branch with two new commits", "", "0 P x", Thin),
+    case("fast-forward to existing commit", "x=B", "B C x", Empty),
+    case("fast-forward to new commit", "x=C", "C N x", Thin),
+    case("force-push diverged history", "x=C", "C S x", Thin),
+    case("force-push to ancestor", "x=C", "C B x", Empty),
     case("deleted", "x=B", "B 0 x", Nothing),
     case("one deleted, one created", "x=B", "B 0 x;0 C y", Empty),
     case("two deleted", "x=B,y=C", "B 0 x;C 0 y", Nothing),
-    case("an annotated tag", "", "0 T tag:v", Empty),
-    case("a light tag", "", "0 B tag:w", Empty),
-    case("a tag moved", "tag:v=B", "B C tag:v", Empty),
-    case("a tag deleted", "tag:v=T", "T 0 tag:v", Nothing),
+    case("create annotated tag", "", "0 T tag:v", Empty),
+    case("create lightweight tag", "", "0 B tag:w", Empty),
+    case("move tag", "tag:v=B", "B C tag:v", Empty),
+    case("delete tag", "tag:v=T", "T 0 tag:v", Nothing),
     case("a tag of a blob", "", "0 blob tag:b", Empty),
     case("a tag of a tree", "", "0 tree tag:t", Empty),
     case("two branches of one new commit", "", "0 N x;0 N y", Thin),
     case("three changes at once", "x=B,y=C", "B C x;C N y;0 S z", Thin),
-    atomic("two at once or none", "", "0 N x;0 B y", Thin),
-    atomic("created and deleted at once or none", "x=B", "B 0 x;0 C y", Empty),
+    atomic("atomic create of two refs", "", "0 N x;0 B y", Thin),
+    atomic("atomic create and delete", "x=B", "B 0 x;0 C y", Empty),
     case("a note", "", "0 B !refs/notes/c#", Empty),
-    case("a name of its own kind", "", "0 B !refs/custom/c#/x", Empty),
-    case("the value that it has", "x=B", "B B x", Empty),
-    case("all history again", "", "0 N x", Whole),
-    case("more than was asked for", "", "0 N x", More),
+    case("custom ref namespace", "", "0 B !refs/custom/c#/x", Empty),
+    case("no-op update", "x=B", "B B x", Empty),
+    case("pack with full history", "", "0 N x", FullHistory),
+    case("pack with extra objects", "", "0 N x", ExtraObjects),
     case("a deep name", "", "0 B a/b/c/d/e/f", Empty),
-    case("a name beyond ASCII", "", "0 B größe/日本", Empty),
-    case("a name with odd signs", "", "0 B x@y+z=%25,#'", Empty),
-    case("a branch that is called HEAD", "", "0 B HEAD", Empty),
-    wishing("with options", "report-status push-options"),
-    wishing("in bands", "report-status side-band-64k"),
-    wishing("in bands, quietly", "report-status side-band-64k quiet agent=git/2.47"),
-    wishing("a report of the second kind", "report-status-v2 report-status"),
-    wishing("the object format named", "report-status object-format=sha1"),
-    wishing("without a report", "agent=git/1.0"),
-    wishing("words that nobody knows", "report-status quite-unknown=3 session-id=7"),
-    // Stale ones.
-    case("another old value", "x=C", "B N x", Thin),
-    case("created where it is", "x=B", "0 C x", Empty),
-    case("created where it is, the same", "x=B", "0 B x", Empty),
-    case("changed where it is not", "", "B C x", Empty),
-    case("deleted where it is not", "", "B 0 x", Nothing),
-    case("deleted with another old value", "x=C", "B 0 x", Nothing),
-    case("nothing made of nothing", "", "0 0 x", Nothing),
-    case("an old value that is nowhere", "x=B", "gone C x", Empty),
-    case("one stale, one good", "x=C", "B N x;0 C y", Thin),
-    atomic("one stale, one good, at once or none", "x=C", "B N x;0 C y", Thin),
-    atomic("one deleted that is not, at once or none", "", "B 0 x;0 C y", Empty),
-    // Those that stand in each other's way.
-    case("below a branch", "x=B", "0 B x/y", Empty),
-    case("above a branch", "x/y=B", "0 B x", Empty),
-    case("above and below in one push", "", "0 B x;0 B x/y", Empty),
-    case("below one that is deleted", "x=B", "B 0 x;0 B x/y", Empty),
-    case("above one that is deleted", "x/y=B", "B 0 x/y;0 B x", Empty),
-    case("one twice", "", "0 B x;0 C x", Empty),
-    case("one twice, the same", "", "0 B x;0 B x", Empty),
-    case("one twice, and another", "", "0 B x;0 C x;0 B y", Empty),
-    atomic("below a branch, at once or none", "x=B", "0 B x/y;0 B z", Empty),
+    case("non-ASCII name", "", "0 B größe/日本", Empty),
+    case("name with special characters", "", "0 B x@y+z=%25,#'", Empty),
+    case("branch named HEAD", "", "0 B HEAD", Empty),
+    with_capabilities("push options", "report-status push-options"),
+    with_capabilities("side-band", "report-status side-band-64k"),
+    with_capabilities("side-band and quiet", "report-status side-band-64k quiet agent=git/2.47"),
+    with_capabilities("report-status-v2", "report-status-v2 report-status"),
+    with_capabilities("explicit object format", "report-status object-format=sha1"),
+    with_capabilities("no report-status", "agent=git/1.0"),
+    with_capabilities("unknown capabilities", "report-status quite-unknown=3 session-id=7"),
+    // Stale old values.
+    case("stale old value", "x=C", "B N x", Thin),
+    case("create existing ref", "x=B", "0 C x", Empty),
+    case("create existing ref with same value", "x=B", "0 B x", Empty),
+    case("update missing ref", "", "B C x", Empty),
+    case("delete missing ref", "", "B 0 x", Nothing),
+    case("delete with stale old value", "x=C", "B 0 x", Nothing),
+    case("null old and new values", "", "0 0 x", Nothing),
+    case("old value is a missing object", "x=B", "gone C x", Empty),
+    case("one stale and one valid command", "x=C", "B N x;0 C y", Thin),
+    atomic("atomic with one stale command", "x=C", "B N x;0 C y", Thin),
+    atomic("atomic with delete of missing ref", "", "B 0 x;0 C y", Empty),
+    // Conflicting refs.
+    case("create below existing branch", "x=B", "0 B x/y", Empty),
+    case("create above existing branch", "x/y=B", "0 B x", Empty),
+    case("create conflicting refs in one push", "", "0 B x;0 B x/y", Empty),
+    case("create below deleted branch", "x=B", "B 0 x;0 B x/y", Empty),
+    case("create above deleted branch", "x/y=B", "B 0 x/y;0 B x", Empty),
+    case("duplicate ref", "", "0 B x;0 C x", Empty),
+    case("duplicate ref with same value", "", "0 B x;0 B x", Empty),
+    case("duplicate ref and another ref", "", "0 B x;0 C x;0 B y", Empty),
+    atomic("atomic create below existing branch", "x=B", "0 B x/y;0 B z", Empty),
     case("the current branch deleted", "", "C 0 !refs/heads/main", Nothing),
     case("the current branch deleted, one created", "", "C 0 !refs/heads/main;0 B x", Empty),
-    // Names and values that no push may have.
+    // Invalid names and values.
     case("two dots", "", "0 B a..b", Empty),
-    case("a lock's name", "", "0 B x.lock", Empty),
-    case("a control sign", "", "0 B x\u{1}y", Empty),
+    case(".lock suffix", "", "0 B x.lock", Empty),
+    case("control character", "", "0 B x\u{1}y", Empty),
     case("a space", "", "0 B x y", Empty),
-    case("no name of a reference", "", "0 B !heads/c#", Empty),
+    case("name outside refs/", "", "0 B !heads/c#", Empty),
     case("a name that ends in a slash", "", "0 B x/", Empty),
     case("two slashes", "", "0 B x//y", Empty),
     case("a tilde", "", "0 B x~1", Empty),
     case("a caret", "", "0 B x^{}", Empty),
     case("an at sign and a brace", "", "0 B x@{y", Empty),
     case("a dot at the end", "", "0 B x.", Empty),
-    case("a part that begins with a dot", "", "0 B .x", Empty),
-    case("a word in capitals", "", "0 B !FOO", Empty),
-    case("a bad name beside a good one", "", "0 B a..b;0 B y", Empty),
-    atomic("a bad name beside a good one, at once or none", "", "0 B a..b;0 B y", Empty),
+    case("component that starts with a dot", "", "0 B .x", Empty),
+    case("pseudo-ref name", "", "0 B !FOO", Empty),
+    case("one invalid and one valid name", "", "0 B a..b;0 B y", Empty),
+    atomic("atomic with one invalid name", "", "0 B a..b;0 B y", Empty),
     case("a branch of a blob", "", "0 blob x", Empty),
     case("a branch of a tree", "", "0 tree x", Empty),
     case("a branch of a tag", "", "0 T x", Empty),
-    // Objects that are not good.
-    case("a value that is nowhere", "", "0 gone x", Empty),
-    case("a value that is nowhere, and a good one", "", "0 gone x;0 B y", Empty),
-    case("a pack that is cut off", "", "0 N x", Cut),
+    // Missing or corrupt objects.
+    case("missing object", "", "0 gone x", Empty),
+    case("one missing object and one valid command", "", "0 gone x;0 B y", Empty),
+    case("truncated pack", "", "0 N x", Truncated),
     case("a pack with a byte changed", "", "0 N x", Flipped),
-    case("no pack", "", "0 N x", Garbage),
-    case("nothing where a pack ought to be", "", "0 N x", Nothing),
+    case("garbage instead of a pack", "", "0 N x", Garbage),
+    case("missing pack", "", "0 N x", Nothing),
     case("commits without their trees", "", "0 N x", CommitsOnly),
     case("a commit without its parent", "", "0 P x", ParentMissing),
-    case("a commit that is not well formed", "", "0 bad x", CommitsOnly),
-    // What is no push.
+    case("malformed commit", "", "0 bad x", CommitsOnly),
+    // Malformed requests.
     raw("an empty body", "", |_| Vec::new()),
     raw("a flush", "", |_| b"0000".to_vec()),
-    raw("no flush", "0 B x", |labels| first(labels, "refs/heads/raw")),
-    raw("a length that is none", "0 B x", |labels| {
-        [first(labels, "refs/heads/raw"), b"zzzz".to_vec()].concat()
+    raw("no flush", "0 B x", |labels| first_command(labels, "refs/heads/raw")),
+    raw("non-hex packet length", "0 B x", |labels| {
+        [first_command(labels, "refs/heads/raw"), b"zzzz".to_vec()].concat()
     }),
-    raw("a length too short", "0 B x", |labels| [first(labels, "refs/heads/raw"), b"0003".to_vec()].concat()),
-    raw("a line that is no command", "0 B x", |_| {
+    raw("packet length too small", "0 B x", |labels| [first_command(labels, "refs/heads/raw"), b"0003".to_vec()].concat()),
+    raw("invalid command line", "0 B x", |_| {
         [packet(b"hello there\0report-status"), b"0000".to_vec()].concat()
     }),
-    raw("a value that is no number", "0 B x", |labels| {
+    raw("non-hex object ID", "0 B x", |labels| {
         let line = format!("{} {} refs/heads/raw\0report-status", labels["0"], "xy".repeat(20));
         [packet(line.as_bytes()), b"0000".to_vec()].concat()
     }),
-    raw("a value too short", "0 B x", |labels| {
+    raw("short object ID", "0 B x", |labels| {
         let line = format!("{} {} refs/heads/raw\0report-status", labels["0"], &labels["B"][..30]);
         [packet(line.as_bytes()), b"0000".to_vec()].concat()
     }),
-    raw("no name", "0 B x", |labels| [first(labels, ""), b"0000".to_vec()].concat()),
+    raw("no name", "0 B x", |labels| [first_command(labels, ""), b"0000".to_vec()].concat()),
 ];
 
-/// Git lets the good one stand here, though it was asked for all or none; a router does not.
+/// Git applies the valid command here even though the push is atomic. The router rejects both.
 pub const STRICTER: Case =
-    atomic("a value that is nowhere, and a good one, at once or none", "", "0 gone x;0 B y", Empty);
+    atomic("atomic with one missing object", "", "0 gone x;0 B y", Empty);

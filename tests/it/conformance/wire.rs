@@ -1,58 +1,58 @@
-//! Packets of a push and of its report, and the request that carries one.
+//! Encodes push requests, parses status reports and sends pushes over HTTP.
 
 use std::collections::BTreeMap;
 use std::io::{Read as _, Write as _};
 
-/// A packet.
+/// Encodes one pkt-line.
 pub fn packet(data: &[u8]) -> Vec<u8> {
     [format!("{:04x}", data.len() + 4).as_bytes(), data].concat()
 }
 
-/// Commands with what the client wishes, and their end; push options where they are wished for.
-pub fn commands(commands: &[String], wishes: &str) -> Vec<u8> {
+/// Encodes the commands with capabilities and a flush packet, plus push options if requested.
+pub fn commands(commands: &[String], capabilities: &str) -> Vec<u8> {
     let mut body = Vec::new();
     for (index, command) in commands.iter().enumerate() {
-        let line = if index == 0 { format!("{command}\0 {wishes}") } else { command.clone() };
+        let line = if index == 0 { format!("{command}\0 {capabilities}") } else { command.clone() };
         body.extend(packet(line.as_bytes()));
     }
     body.extend(b"0000");
-    if wishes.contains("push-options") {
+    if capabilities.contains("push-options") {
         body.extend(packet(b"reason=a test"));
         body.extend(b"0000");
     }
     body
 }
 
-/// What came back. A push that was not understood has no report.
+/// A parsed status report. Empty if the server could not parse the push.
 #[derive(Debug, Default)]
-pub struct Report {
-    /// What is said of the pack.
+pub struct PushReport {
+    /// The unpack status.
     pub unpack: Option<String>,
-    /// Of each reference: nothing, where its command stands; else why it does not.
+    /// Per ref, `None` if its command was accepted, or else the rejection reason.
     references: BTreeMap<String, Option<String>>,
 }
 
-impl Report {
-    /// Reads it, out of its band where it is in one.
-    pub fn read(answer: &[u8], side_band: bool) -> Self {
+impl PushReport {
+    /// Parses a report, demultiplexing the side-band if used.
+    pub fn read(response: &[u8], side_band: bool) -> Self {
         let mut report = Self::default();
         let inner: Vec<u8> = if side_band {
-            let bands = packets(answer).into_iter().filter(|packet| packet.first() == Some(&1));
+            let bands = packets(response).into_iter().filter(|packet| packet.first() == Some(&1));
             bands.flat_map(|packet| packet[1..].to_vec()).collect()
         } else {
-            answer.to_vec()
+            response.to_vec()
         };
         for line in packets(&inner) {
             let line = String::from_utf8_lossy(&line).trim_end().to_owned();
-            let mut words = line.splitn(3, ' ');
-            match (words.next(), words.next(), words.next()) {
+            let mut fields = line.splitn(3, ' ');
+            match (fields.next(), fields.next(), fields.next()) {
                 (Some("unpack"), Some(first), rest) => {
                     report.unpack = Some([first, rest.unwrap_or_default()].join(" ").trim().to_owned());
                 }
                 (Some("ok"), Some(name), _) => drop(report.references.insert(name.to_owned(), None)),
-                (Some("ng"), Some(name), why) => {
-                    let why = why.unwrap_or_default().to_owned();
-                    report.references.insert(name.to_owned(), Some(why));
+                (Some("ng"), Some(name), reason) => {
+                    let reason = reason.unwrap_or_default().to_owned();
+                    report.references.insert(name.to_owned(), Some(reason));
                 }
                 _ => {}
             }
@@ -60,25 +60,25 @@ impl Report {
         report
     }
 
-    /// Why a command does not stand; none: it does.
-    pub fn of(&self, name: &str) -> Option<&str> {
+    /// Returns why a command was rejected, or `None` if it was accepted.
+    pub fn rejection(&self, name: &str) -> Option<&str> {
         match self.references.get(name) {
-            Some(why) => why.as_deref(),
-            // A name with a space in it is cut where it is read.
+            Some(reason) => reason.as_deref(),
+            // Parsing truncates a name at its first space.
             None => match self.references.iter().find(|(short, _)| name.starts_with(&format!("{short} "))) {
-                Some((_, why)) => why.as_deref(),
+                Some((_, reason)) => reason.as_deref(),
                 None => Some("no report"),
             },
         }
     }
 
-    /// Whether the pack was no good, or nothing was understood.
+    /// Whether unpacking failed or there was no report.
     pub fn unpack_failed(&self) -> bool {
         self.unpack.as_deref() != Some("ok")
     }
 }
 
-/// The packets of a text, up to where it is none any more.
+/// Splits data into pkt-lines, stopping at the first invalid one.
 fn packets(mut text: &[u8]) -> Vec<Vec<u8>> {
     let mut all = Vec::new();
     while text.len() >= 4 {
@@ -95,11 +95,11 @@ fn packets(mut text: &[u8]) -> Vec<Vec<u8>> {
     all
 }
 
-/// Sends a push, and returns the body of the answer.
+/// Sends a push and returns the response body.
 pub fn post(url: &str, body: &[u8]) -> Vec<u8> {
-    let rest = url.strip_prefix("http://").expect("a plain URL");
-    let (host, path) = rest.split_once('/').expect("a path");
-    let mut stream = std::net::TcpStream::connect(host).expect("the router listens");
+    let rest = url.strip_prefix("http://").expect("expected an http:// URL");
+    let (host, path) = rest.split_once('/').expect("missing path");
+    let mut stream = std::net::TcpStream::connect(host).expect("connect to router");
     let head = format!(
         "POST /{path}/git-receive-pack HTTP/1.0\r\nHost: {host}\r\n\
          Content-Type: application/x-git-receive-pack-request\r\nContent-Length: {}\r\n\r\n",
@@ -107,10 +107,10 @@ pub fn post(url: &str, body: &[u8]) -> Vec<u8> {
     );
     stream.write_all(head.as_bytes()).expect("sent");
     stream.write_all(body).expect("sent");
-    let mut answer = Vec::new();
-    stream.read_to_end(&mut answer).expect("an answer");
-    let end = answer.windows(4).position(|four| four == b"\r\n\r\n").expect("headers");
-    let status = String::from_utf8_lossy(&answer[..end]).lines().next().unwrap_or_default().to_owned();
-    assert!(!status.contains(" 5"), "{status}: {}", String::from_utf8_lossy(&answer[end..]));
-    answer.split_off(end + 4)
+    let mut response = Vec::new();
+    stream.read_to_end(&mut response).expect("read response");
+    let end = response.windows(4).position(|window| window == b"\r\n\r\n").expect("headers");
+    let status = String::from_utf8_lossy(&response[..end]).lines().next().unwrap_or_default().to_owned();
+    assert!(!status.contains(" 5"), "{status}: {}", String::from_utf8_lossy(&response[end..]));
+    response.split_off(end + 4)
 }

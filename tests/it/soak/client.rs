@@ -1,49 +1,49 @@
-//! Somebody who works with a real repository amid a sample: what keeps a router and real agents busy.
+//! A Git client that generates load on the router and real agents in a synthetic fleet.
 
 use crate::support::engine::psql;
-use crate::support::fleet::Fleet;
-use crate::support::source::{self, git, git_passes};
-use crate::support::{secs, until};
+use crate::support::fleet::TestFleet;
+use crate::support::source::{self, git, git_succeeds};
+use crate::support::{secs, wait_until};
 use std::path::PathBuf;
 
-/// One person with one repository.
-pub struct Client {
+/// A client with one repository.
+pub struct SoakClient {
     work: PathBuf,
     url: String,
 }
 
-impl Client {
-    /// Imports a repository to the fleet's three real agents, and starts a router.
-    pub fn start(fleet: &mut Fleet) -> Self {
-        // Agents in memory have no bytes to give or take: no repository may be placed on both kinds.
+impl SoakClient {
+    /// Imports a repository onto the three real agents and starts a router.
+    pub fn start(fleet: &mut TestFleet) -> Self {
+        // In-memory agents cannot transfer data, so no repository may be placed on both kinds.
         let place_on = |real: bool| {
             let weight = format!("CAST((name IN ('fs-1', 'fs-2', 'fs-3')) = {real} AS int) * 100");
             psql(&fleet.database_url, &format!("UPDATE fileservers SET weight = {weight}"));
         };
         let work = source::small(&fleet.directory, "real", 1);
         place_on(true);
-        fleet.done(&["repo", "import", work.to_str().expect("text")]);
+        fleet.run_ok(&["repo", "import", work.to_str().expect("text")]);
         place_on(false);
-        let (front, _) = fleet.add_router("rt-1", &[]);
-        Self { work, url: format!("http://{front}/real.git") }
+        let (router, _) = fleet.add_router("rt-1", &[]);
+        Self { work, url: format!("http://{router}/real.git") }
     }
 
-    /// Pushes a commit, and every fifth time clones it.
+    /// Pushes a commit, and also clones in every fifth round.
     pub fn round(&self, number: usize) {
         git(&self.work, &["commit", "-q", "--allow-empty", "-m", &number.to_string()]);
-        self.insists(&["push", "-q", &self.url, "main"]);
+        self.retry_git(&["push", "-q", &self.url, "main"]);
         if number.is_multiple_of(5) {
-            self.insists(&["clone", "-q", "--bare", &self.url, "clone"]);
+            self.retry_git(&["clone", "-q", "--bare", &self.url, "clone"]);
             let clone = self.work.join("clone");
             assert_eq!(git(&clone, &["log", "-1", "--format=%s"]), number.to_string());
             std::fs::remove_dir_all(clone).expect("removed");
         }
     }
 
-    /// On a busy machine a router may say "try again".
-    fn insists(&self, arguments: &[&str]) {
-        until("git succeeds", secs(60), || {
-            if git_passes(&self.work, arguments) { Ok(()) } else { Err(format!("{arguments:?}")) }
+    /// Retries until Git succeeds, because a busy router may return "try again".
+    fn retry_git(&self, arguments: &[&str]) {
+        wait_until("git succeeds", secs(60), || {
+            if git_succeeds(&self.work, arguments) { Ok(()) } else { Err(format!("{arguments:?}")) }
         });
     }
 }

@@ -1,21 +1,21 @@
-//! Pushes as a router makes them: over a socket, with real packs, to a repository that was imported.
+//! Push tests that act as a router: over a socket, with real packs, against an imported repository.
 
-mod ends;
+mod finish;
 mod fenced;
 mod killed;
-mod taken;
+mod ingest;
 mod waiting;
 
 use super::*;
 use crate::agent::PushSettings;
-use crate::model::checksum::{Checksum, Target};
+use crate::model::checksum::{Checksum, RefTarget};
 use crate::model::fleet::ObjectFormat;
-use crate::model::push::{self, Listing};
+use crate::model::push::{self, RefListing};
 use crate::model::wire::push::{
-    Command as Change, FenceAnswer, FenceRequest, FinishAnswer, FinishRequest, IngestAnswer, IngestRequest,
-    PrepareRequest, Ready, RefName, Vote,
+    RefCommand as Change, FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest,
+    PrepareRequest, IngestResult, RefName, Vote,
 };
-use crate::model::wire::{ChecksumAnswer, ChecksumRequest, Identity, ImportAnswer, ImportRequest, Line};
+use crate::model::wire::{ChecksumResponse, ChecksumRequest, ReplicaIdentity, ImportResponse, ImportRequest, StreamMessage};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
@@ -24,15 +24,15 @@ use std::io::Write as _;
 use std::path::PathBuf;
 use std::process::Stdio;
 
-/// An agent with one repository, and a work tree that it was imported from.
-struct World {
-    agent: Running,
+/// An agent with one repository, and the work tree that it was imported from.
+struct PushFixture {
+    agent: TestAgent,
     root: tempfile::TempDir,
     work: tempfile::TempDir,
     format: ObjectFormat,
 }
 
-/// The machine's git in the work tree; what it wrote.
+/// Runs the system git in a directory and returns its stdout.
 fn git_in(work: &Path, arguments: &[&str], input: &[u8]) -> Vec<u8> {
     let mut child = Command::new("git")
         .current_dir(work)
@@ -56,11 +56,11 @@ fn name(text: &str) -> RefName {
 }
 
 fn change(reference: &str, old: Option<&str>, new: Option<&str>) -> Change {
-    let target = |oid: &str| Target::Object(oid.to_owned());
+    let target = |oid: &str| RefTarget::Object(oid.to_owned());
     Change { name: name(reference), old: old.map(target), new: new.map(target) }
 }
 
-impl World {
+impl PushFixture {
     async fn new() -> Self {
         Self::with(ObjectFormat::Sha1, PushSettings::default()).await
     }
@@ -68,15 +68,15 @@ impl World {
     async fn with(format: ObjectFormat, pushes: PushSettings) -> Self {
         let (root, work) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
         git_in(work.path(), &["init", "--quiet", &format!("--object-format={format}")], b"");
-        let agent = start(Options { pushes, ..options(root.path()) }).await;
-        let world = Self { agent, root, work, format };
-        world.commit("first");
-        world.import().await;
-        until(async || world.agent.status().await.inventory_complete.then_some(())).await;
-        world
+        let agent = start(AgentOptions { pushes, ..options(root.path()) }).await;
+        let fixture = Self { agent, root, work, format };
+        fixture.commit("first");
+        fixture.import().await;
+        wait_for(async || fixture.agent.status().await.inventory_complete.then_some(())).await;
+        fixture
     }
 
-    /// Stops the agent and starts another one in its root.
+    /// Restarts the agent on the same root.
     async fn restart(self) -> Self {
         let Self { agent, root, work, format } = self;
         agent.stop().await;
@@ -87,7 +87,7 @@ impl World {
         String::from_utf8(git_in(self.work.path(), arguments, input)).unwrap().trim().to_owned()
     }
 
-    /// A commit on the work tree's branch, with a file of its own.
+    /// Commits a new file on the work tree's branch.
     fn commit(&self, file: &str) -> String {
         std::fs::write(self.work.path().join(file), format!("{file}\n").repeat(200)).unwrap();
         self.git(&["add", "."], b"");
@@ -99,7 +99,7 @@ impl World {
         self.git(&["rev-parse", "HEAD"], b"")
     }
 
-    /// A pack of what `new` has and `old` does not.
+    /// Builds a pack of the objects reachable from `new` but not from `old`.
     fn pack(&self, new: &str, old: &str, arguments: &[&str]) -> Vec<u8> {
         let input = if old.is_empty() { format!("{new}\n") } else { format!("{new}\n^{old}\n") };
         let fixed = [&["pack-objects", "--revs", "--stdout", "-q"], arguments].concat();
@@ -110,28 +110,28 @@ impl World {
         let grant = grant(Role::Controller, Action::Import, Some(ID), "alpha");
         let path = format!("/v1/repositories/{ID}/import/pack?object_format={}", self.format);
         let pack = self.pack(&self.tip(), "", &[]);
-        let answer = self.send(Method::PUT, &path, &grant, pack).await;
-        assert_eq!(answer.status(), 200, "{}", answer.text().await.unwrap());
-        let ask = ImportRequest {
-            identity: Identity {
+        let response = self.send(Method::PUT, &path, &grant, pack).await;
+        assert_eq!(response.status(), 200, "{}", response.text().await.unwrap());
+        let request = ImportRequest {
+            identity: ReplicaIdentity {
                 repository: ID,
                 name: "a/b".into(),
                 object_format: self.format,
-                wanted: 1,
+                replication_factor: 1,
                 version: 1,
             },
-            head: Target::Symbolic("refs/heads/main".into()),
-            references: STANDARD
+            head: RefTarget::Symbolic("refs/heads/main".into()),
+            refs: STANDARD
                 .encode(format!("HEAD ref:refs/heads/main\n{} refs/heads/main\n", self.tip())),
         };
         let path = format!("/v1/repositories/{ID}/import");
-        let _: ImportAnswer = self.post(&path, &grant, &ask).await.unwrap();
+        let _: ImportResponse = self.post(&path, &grant, &request).await.unwrap();
     }
 
     async fn send(&self, method: Method, path: &str, grant: &Grant, body: Vec<u8>) -> reqwest::Response {
         reqwest::Client::new()
             .request(method, format!("{}{path}", self.agent.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.part)))
+            .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
             .body(body)
             .send()
             .await
@@ -142,144 +142,144 @@ impl World {
         &self,
         path: &str,
         grant: &Grant,
-        ask: &impl Serialize,
-    ) -> Result<T, Refusal> {
-        let answer = self.send(Method::POST, path, grant, serde_json::to_vec(ask).unwrap()).await;
-        if answer.status().is_success() {
-            Ok(answer.json().await.unwrap())
+        request: &impl Serialize,
+    ) -> Result<T, RpcError> {
+        let response = self.send(Method::POST, path, grant, serde_json::to_vec(request).unwrap()).await;
+        if response.status().is_success() {
+            Ok(response.json().await.unwrap())
         } else {
-            Err(answer.json().await.unwrap())
+            Err(response.json().await.unwrap())
         }
     }
 
-    /// Announces commands.
+    /// Announces a push and returns its ingest ID.
     async fn begin(&self, commands: &[Change]) -> String {
-        let ask = IngestRequest { commands: commands.to_vec(), most_bytes: 0, as_is: false };
-        self.begin_as(&ask).await
+        let request = IngestRequest { commands: commands.to_vec(), max_bytes: 0, skip_fsck: false };
+        self.begin_as(&request).await
     }
 
-    async fn begin_as(&self, ask: &IngestRequest) -> String {
-        let answer: IngestAnswer =
-            self.post(&format!("/v1/repositories/{ID}/pushes"), &pusher(None), ask).await.unwrap();
-        answer.ingest
+    async fn begin_as(&self, request: &IngestRequest) -> String {
+        let response: IngestResponse =
+            self.post(&format!("/v1/repositories/{ID}/pushes"), &push_grant(None), request).await.unwrap();
+        response.ingest
     }
 
-    /// Streams a pack.
-    async fn stream(&self, ingest: &str, pack: Vec<u8>) -> Result<Ready, Refusal> {
+    /// Uploads a pack.
+    async fn stream(&self, ingest: &str, pack: Vec<u8>) -> Result<IngestResult, RpcError> {
         let path = format!("/v1/repositories/{ID}/pushes/{ingest}/pack");
-        let answer = self.send(Method::PUT, &path, &pusher(None), pack).await;
-        if !answer.status().is_success() {
-            return Err(answer.json().await.unwrap());
+        let response = self.send(Method::PUT, &path, &push_grant(None), pack).await;
+        if !response.status().is_success() {
+            return Err(response.json().await.unwrap());
         }
-        let text = answer.text().await.unwrap();
+        let text = response.text().await.unwrap();
         match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
-            Line::Done(ready) => Ok(ready),
-            Line::Error(refusal) => Err(refusal),
-            Line::Progress(_) => panic!("broken off: {text}"),
+            StreamMessage::Done(ready) => Ok(ready),
+            StreamMessage::Error(error) => Err(error),
+            StreamMessage::Progress(_) => panic!("the response ended without a result: {text}"),
         }
     }
 
-    /// Announces and streams.
-    async fn ready(&self, commands: &[Change], pack: Vec<u8>) -> (String, Ready) {
+    /// Announces a push and uploads its pack.
+    async fn ready(&self, commands: &[Change], pack: Vec<u8>) -> (String, IngestResult) {
         let ingest = self.begin(commands).await;
         let ready = self.stream(&ingest, pack).await.unwrap();
         (ingest, ready)
     }
 
-    async fn prepare(&self, ingest: &str, epoch: i64, commands: &[Change]) -> Result<Vote, Refusal> {
-        let ask = PrepareRequest { base_version: epoch, commands: commands.to_vec() };
+    async fn prepare(&self, ingest: &str, epoch: i64, commands: &[Change]) -> Result<Vote, RpcError> {
+        let request = PrepareRequest { base_version: epoch, commands: commands.to_vec() };
         let path = format!("/v1/repositories/{ID}/pushes/{ingest}/prepare");
-        self.post(&path, &pusher(Some(epoch)), &ask).await
+        self.post(&path, &push_grant(Some(epoch)), &request).await
     }
 
-    async fn finish(&self, ingest: &str, epoch: i64, commit: bool) -> Result<FinishAnswer, Refusal> {
+    async fn finish(&self, ingest: &str, epoch: i64, commit: bool) -> Result<FinishResponse, RpcError> {
         let path = format!("/v1/repositories/{ID}/pushes/{ingest}/finish");
-        self.post(&path, &pusher(Some(epoch)), &FinishRequest { commit }).await
+        self.post(&path, &push_grant(Some(epoch)), &FinishRequest { commit }).await
     }
 
-    /// A whole push whose base version is its epoch.
-    async fn push(&self, epoch: i64, commands: &[Change], pack: Vec<u8>) -> FinishAnswer {
+    /// Runs a complete push, using the epoch as its base version.
+    async fn push(&self, epoch: i64, commands: &[Change], pack: Vec<u8>) -> FinishResponse {
         let (ingest, ready) = self.ready(commands, pack).await;
-        assert_eq!(ready.unfit, []);
+        assert_eq!(ready.rejected, []);
         let before = self.listing().await;
         let vote = self.prepare(&ingest, epoch, commands).await.unwrap();
-        assert_eq!(vote.before, self.sum(&before));
-        let mut then = before;
-        then.apply(commands);
-        assert_eq!(vote.after, self.sum(&then), "the vote says what will be");
-        assert_eq!(Some(vote.after), push::after(&checksum_key(), &vote.before, commands));
+        assert_eq!(vote.before, self.checksum_of(&before));
+        let mut expected = before;
+        expected.apply(commands);
+        assert_eq!(vote.after, self.checksum_of(&expected), "the vote should predict the new checksum");
+        assert_eq!(Some(vote.after), push::checksum_after(&checksum_key(), &vote.before, commands));
         let done = self.finish(&ingest, epoch, true).await.unwrap();
         assert!(done.committed && done.checksum == vote.after && done.bytes > 0, "{done:?}");
-        assert_eq!(self.listing().await, then);
+        assert_eq!(self.listing().await, expected);
         done
     }
 
-    async fn fence(&self, settler: i64, epoch: i64) -> Result<FenceAnswer, Refusal> {
-        let grant = Grant { epoch: Some(settler), ..grant(Role::Router, Action::Settle, Some(ID), "alpha") };
+    async fn fence(&self, recovery_epoch: i64, epoch: i64) -> Result<FenceResponse, RpcError> {
+        let grant = Grant { epoch: Some(recovery_epoch), ..grant(Role::Router, Action::RecoverPush, Some(ID), "alpha") };
         self.post(&format!("/v1/repositories/{ID}/fence"), &grant, &FenceRequest { epoch }).await
     }
 
-    async fn listing(&self) -> Listing {
+    async fn listing(&self) -> RefListing {
         let grant = grant(Role::Router, Action::Read, Some(ID), "alpha");
-        let answer = self.agent.ask(Method::GET, "/v1/repositories/7/references", &grant, "").await;
-        Listing::parse(&answer.bytes().await.unwrap(), self.format).unwrap()
+        let response = self.agent.request(Method::GET, "/v1/repositories/7/references", &grant, "").await;
+        RefListing::parse(&response.bytes().await.unwrap(), self.format).unwrap()
     }
 
     async fn version(&self) -> i64 {
         self.checksum().await.journal_version
     }
 
-    async fn checksum(&self) -> ChecksumAnswer {
+    async fn checksum(&self) -> ChecksumResponse {
         let grant = grant(Role::Worker, Action::Verify, Some(ID), "alpha");
         self.post(&format!("/v1/repositories/{ID}/checksum"), &grant, &ChecksumRequest::default())
             .await
             .unwrap()
     }
 
-    fn sum(&self, listing: &Listing) -> Checksum {
+    fn checksum_of(&self, listing: &RefListing) -> Checksum {
         listing.checksum(&checksum_key(), self.format)
     }
 
-    fn layout(&self) -> Layout {
-        Layout::new(self.root.path())
+    fn layout(&self) -> RootLayout {
+        RootLayout::new(self.root.path())
     }
 
-    fn place(&self) -> PathBuf {
+    fn replica_path(&self) -> PathBuf {
         self.layout().repository(ID)
     }
 
-    /// Nothing is left of pushes: no directory in staging, no lock, nothing written down as prepared.
-    fn assert_tidy(&self) {
-        let left = self.left();
-        assert!(left.is_empty(), "{left:?}");
+    /// Asserts that no staging directory, lock file or prepared-push record remains.
+    fn assert_no_leftovers(&self) {
+        let leftovers = self.leftovers();
+        assert!(leftovers.is_empty(), "{leftovers:?}");
     }
 
-    fn left(&self) -> Vec<PathBuf> {
-        let mut left = locks(&self.place());
+    fn leftovers(&self) -> Vec<PathBuf> {
+        let mut leftovers = locks(&self.replica_path());
         for directory in [self.layout().staging(), self.layout().prepared_pushes()] {
-            left.extend(
+            leftovers.extend(
                 std::fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()),
             );
         }
-        left
+        leftovers
     }
 
-    /// The copy is whole, for git as well.
-    fn assert_whole(&self) {
-        let here = format!("--git-dir={}", self.place().display());
-        self.git(&[&here, "fsck", "--full", "--strict"], b"");
+    /// Asserts that the replica passes `git fsck`.
+    fn assert_fsck_passes(&self) {
+        let git_dir = format!("--git-dir={}", self.replica_path().display());
+        self.git(&[&git_dir, "fsck", "--full", "--strict"], b"");
     }
 }
 
-/// What long work of a worker ends with.
-async fn done<T: DeserializeOwned>(world: &World, action: Action, what: &str) -> T {
+/// Runs a long operation as a worker and returns its result.
+async fn run_operation<T: DeserializeOwned>(fixture: &PushFixture, action: Action, operation: &str) -> T {
     let grant = Grant { epoch: Some(1), ..grant(Role::Worker, action, Some(ID), "alpha") };
-    let ask = serde_json::to_vec(&ChecksumRequest::default()).unwrap();
-    let answer = world.send(Method::POST, &format!("/v1/repositories/{ID}/{what}"), &grant, ask).await;
-    let text = answer.text().await.unwrap();
+    let request = serde_json::to_vec(&ChecksumRequest::default()).unwrap();
+    let response = fixture.send(Method::POST, &format!("/v1/repositories/{ID}/{operation}"), &grant, request).await;
+    let text = response.text().await.unwrap();
     match serde_json::from_str(text.lines().last().unwrap()).unwrap() {
-        Line::Done(answer) => answer,
-        Line::Error(_) | Line::Progress(_) => panic!("{what}: {text}"),
+        StreamMessage::Done(response) => response,
+        StreamMessage::Error(_) | StreamMessage::Progress(_) => panic!("{operation}: {text}"),
     }
 }
 
@@ -289,7 +289,7 @@ fn locks(directory: &Path) -> Vec<PathBuf> {
         let path = entry.path();
         if path.is_dir() {
             found.extend(locks(&path));
-        } else if path.extension().is_some_and(|ending| ending == "lock") {
+        } else if path.extension().is_some_and(|extension| extension == "lock") {
             found.push(path);
         }
     }
@@ -297,9 +297,9 @@ fn locks(directory: &Path) -> Vec<PathBuf> {
 }
 
 fn checksum_key() -> crate::model::checksum::ChecksumKey {
-    enrolment("fleet", "alpha").checksum_key.unwrap()
+    credentials("fleet", "alpha").checksum_key.unwrap()
 }
 
-fn pusher(epoch: Option<i64>) -> Grant {
+fn push_grant(epoch: Option<i64>) -> Grant {
     Grant { epoch, ..grant(Role::Router, Action::Push, Some(ID), "alpha") }
 }

@@ -1,35 +1,35 @@
-//! Requests for objects that are large, or ask for nothing.
+//! Tests for large and empty fetch requests.
 
 use super::*;
 
-/// An agent with a repository.
-async fn serving() -> (tempfile::TempDir, Running) {
+/// Starts an agent with one repository.
+async fn start_with_repository() -> (tempfile::TempDir, TestAgent) {
     let root = tempfile::tempdir().unwrap();
     start(options(root.path())).await.stop().await;
-    make_repository(&Layout::new(root.path()).repository(ID));
+    create_repository(&RootLayout::new(root.path()).repository(ID));
     let agent = start(options(root.path())).await;
     (root, agent)
 }
 
-/// Asks git's upload-pack just this, in protocol 0.
-async fn upload_pack(agent: &Running, request: String) -> reqwest::Response {
+/// Sends a raw protocol 0 request to `upload-pack`.
+async fn upload_pack(agent: &TestAgent, request: String) -> reqwest::Response {
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
-    let asked = reqwest::Client::new()
+    let builder = reqwest::Client::new()
         .post(format!("{}/v1/repositories/{ID}/git/git-upload-pack", agent.url))
-        .header(GRANT_HEADER, read.sign(&key(&read.part)))
+        .header(GRANT_HEADER, read.sign(&key(&read.component)))
         .header("content-type", "application/x-git-upload-pack-request")
         .body(request);
-    asked.send().await.unwrap()
+    builder.send().await.unwrap()
 }
 
 #[tokio::test]
-async fn who_asks_for_nothing_gets_nothing_and_may_then_send_much() {
-    let (root, agent) = serving().await;
-    let answer = upload_pack(&agent, "0000".to_owned()).await;
-    assert_eq!(answer.status(), 200);
-    assert_eq!(answer.headers()["content-type"], "application/x-git-upload-pack-result");
-    assert_eq!(answer.text().await.unwrap(), "");
-    // Nearly every request is too large for such a buffer: git asks so before it.
+async fn empty_probe_request_succeeds() {
+    let (root, agent) = start_with_repository().await;
+    let response = upload_pack(&agent, "0000".to_owned()).await;
+    assert_eq!(response.status(), 200);
+    assert_eq!(response.headers()["content-type"], "application/x-git-upload-pack-result");
+    assert_eq!(response.text().await.unwrap(), "");
+    // Git sends such a probe before any request that exceeds its post buffer.
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
     for version in ["protocol.version=0", "protocol.version=2"] {
         let to = root.path().join(version);
@@ -40,39 +40,43 @@ async fn who_asks_for_nothing_gets_nothing_and_may_then_send_much() {
     agent.stop().await;
 }
 
-// Git waits until somebody reads what it says, and whoever feeds it until it listens again.
+// Guards against a deadlock: git blocks on writing output while the agent blocks on writing its
+// input.
 #[tokio::test]
-async fn what_git_says_before_it_has_all_of_a_request_is_read_meanwhile() {
-    let (root, agent) = serving().await;
-    let here = format!("--git-dir={}", Layout::new(root.path()).repository(ID).display());
-    let tip = Command::new("git").args([&here, "rev-parse", "main"]).output().unwrap().stdout;
+async fn reads_git_output_while_writing_request() {
+    let (root, agent) = start_with_repository().await;
+    let git_dir = format!("--git-dir={}", RootLayout::new(root.path()).repository(ID).display());
+    let tip = Command::new("git").args([&git_dir, "rev-parse", "main"]).output().unwrap().stdout;
     let tip = String::from_utf8(tip).unwrap();
     let tip = tip.trim();
     let line = |text: String| format!("{:04x}{text}", text.len() + 4);
     let want = line(format!("want {tip} multi_ack_detailed\n"));
     let have = line(format!("have {tip}\n"));
-    // Each is answered by a line: fewer than are kept of an answer, and more.
-    for known in [10_000, 30_000] {
-        let request = format!("{want}0000{}0009done\n", have.repeat(known));
-        let answered = async { upload_pack(&agent, request).await.bytes().await.unwrap() };
-        let answer =
-            tokio::time::timeout(Duration::from_mins(1), answered).await.expect("nobody waits for ever");
-        assert_eq!(String::from_utf8_lossy(&answer).matches(" common\n").count(), known);
+    // Each `have` produces one line. The two counts fall below and above the early output buffer
+    // size.
+    for haves in [10_000, 30_000] {
+        let request = format!("{want}0000{}0009done\n", have.repeat(haves));
+        let fetch = async { upload_pack(&agent, request).await.bytes().await.unwrap() };
+        let response =
+            tokio::time::timeout(Duration::from_mins(1), fetch).await.expect("the request should not deadlock");
+        assert_eq!(String::from_utf8_lossy(&response).matches(" common\n").count(), haves);
     }
     agent.stop().await;
 }
 
 #[tokio::test]
-async fn a_replica_is_flagged_when_another_served_the_same_request() {
-    let (_root, agent) = serving().await;
-    until(async || agent.status().await.inventory_complete.then_some(())).await;
-    // A handmade replica starts out flagged. The first read rewrites its config; verification then clears the flag.
+async fn flags_replica_when_another_served_the_request() {
+    let (_root, agent) = start_with_repository().await;
+    wait_for(async || agent.status().await.inventory_complete.then_some(())).await;
+    // A handmade replica starts out flagged. The first read rewrites its config; verification then
+    // clears the flag.
     upload_pack(&agent, "0000".to_owned()).await;
     let verify = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Verify, Some(ID), "alpha") };
-    // If the inventory scan sees the rewrite during a verification, the flag stays until the next one.
-    until(async || {
+    // If the inventory scan sees the rewrite during a verification, the flag stays until the next
+    // one.
+    wait_for(async || {
         let verified =
-            agent.ask(Method::POST, "/v1/repositories/7/verify", &verify, r#"{"fence":null}"#).await;
+            agent.request(Method::POST, "/v1/repositories/7/verify", &verify, r#"{"fence":null}"#).await;
         verified.text().await.unwrap();
         (!agent.inventory().await.entries[0].changed).then_some(())
     })
@@ -82,7 +86,7 @@ async fn a_replica_is_flagged_when_another_served_the_same_request() {
     let read = grant(Role::Router, Action::Read, Some(ID), "alpha");
     let report = r#"{"evidence":"served-elsewhere"}"#;
     assert_eq!(
-        agent.ask(Method::POST, "/v1/repositories/7/read-failures", &read, report).await.status(),
+        agent.request(Method::POST, "/v1/repositories/7/read-failures", &read, report).await.status(),
         204
     );
     assert!(agent.inventory().await.entries[0].changed);

@@ -1,9 +1,9 @@
-//! Every route against every role and action.
+//! Authorization tests for every combination of route, role and action.
 
 use super::*;
 use std::collections::BTreeSet;
 
-/// Each route with the action that it asks for.
+/// Every route and the action that it requires.
 const ROUTES: [(Method, &str, Action); 38] = [
     (Method::GET, "/v1/status", Action::Observe),
     (Method::PUT, "/v1/parts", Action::Configure),
@@ -22,8 +22,8 @@ const ROUTES: [(Method, &str, Action); 38] = [
     (Method::POST, "/v1/repositories/7/pushes/x/prepare", Action::Push),
     (Method::POST, "/v1/repositories/7/pushes/x/finish", Action::Push),
     (Method::DELETE, "/v1/repositories/7/pushes/x", Action::Push),
-    (Method::POST, "/v1/repositories/7/fence", Action::Settle),
-    (Method::POST, "/v1/repositories/7/bring", Action::Settle),
+    (Method::POST, "/v1/repositories/7/fence", Action::RecoverPush),
+    (Method::POST, "/v1/repositories/7/bring", Action::RecoverPush),
     (Method::GET, "/v1/repositories/7/references", Action::Read),
     (Method::POST, "/v1/repositories/7/hold", Action::Read),
     (Method::GET, "/v1/repositories/7/files/objects/pack/x.pack", Action::Read),
@@ -45,7 +45,8 @@ const ROUTES: [(Method, &str, Action); 38] = [
     (Method::POST, "/v1/repositories/7/pushes/x/git/git-upload-pack", Action::Read),
 ];
 
-/// Methods and paths as the server's source has them, with names filled in as above: a router does not tell its routes.
+/// Extracts methods and paths from the server's source, with parameters filled in as above. An axum
+/// router cannot list its routes.
 fn served() -> BTreeSet<String> {
     let mut found = BTreeSet::new();
     for call in include_str!("../../server.rs").split(".route(").skip(1) {
@@ -59,33 +60,33 @@ fn served() -> BTreeSet<String> {
                 found.insert(format!("{} {path}", method.to_uppercase()));
             }
         }
-        assert!(found.len() > before, "no method is seen for {path}");
+        assert!(found.len() > before, "no method found for {path}");
     }
     found
 }
 
 #[tokio::test]
-async fn every_route_asks_for_its_own_action() {
+async fn every_route_requires_its_action() {
     let listed = ROUTES.map(|(method, path, _)| format!("{method} {}", path.split('?').next().unwrap()));
     let listed = BTreeSet::from(listed);
-    let odd: Vec<String> = served().symmetric_difference(&listed).cloned().collect();
-    assert_eq!(odd, ["GET /livez"], "all other routes are both served and listed");
+    let mismatched: Vec<String> = served().symmetric_difference(&listed).cloned().collect();
+    assert_eq!(mismatched, ["GET /livez"], "every other route must be both served and listed");
     let root = tempfile::tempdir().unwrap();
     let agent = start(options(root.path())).await;
-    for (method, path, asked) in ROUTES {
+    for (method, path, required) in ROUTES {
         for role in Role::ALL {
             for granted in Action::ALL {
                 let repository = path.contains("repositories").then_some(ID);
-                // Who may have a copy read through may look at what is known of that one.
-                let looks = repository.is_some() && (*granted, asked) == (Action::Verify, Action::Observe);
-                if role.may(*granted) && (*granted == asked || looks) {
+                // A verify grant also permits observing that replica.
+                let is_implied = repository.is_some() && (*granted, required) == (Action::Verify, Action::Observe);
+                if role.allows(*granted) && (*granted == required || is_implied) {
                     continue;
                 }
                 let grant = grant(*role, *granted, repository, "alpha");
-                let response = agent.ask(method.clone(), path, &grant, "{}").await;
+                let response = agent.request(method.clone(), path, &grant, "{}").await;
                 assert_eq!(response.status(), 403, "{method} {path}: {role} with {granted}");
-                let refusal: Refusal = response.json().await.unwrap();
-                assert_eq!(refusal.code, RefusalCode::Forbidden);
+                let error: RpcError = response.json().await.unwrap();
+                assert_eq!(error.code, RpcErrorCode::Forbidden);
             }
         }
     }

@@ -14,7 +14,7 @@ fn git(directory: &Path, arguments: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).trim().to_owned()
 }
 
-fn ordinary(directory: &Path) {
+fn init_with_commits(directory: &Path) {
     git(directory, &["init", "-q", "."]);
     for name in ["one", "two"] {
         std::fs::write(directory.join(name), name).unwrap();
@@ -23,9 +23,9 @@ fn ordinary(directory: &Path) {
     }
 }
 
-async fn refusal(path: &Path) -> String {
-    let runner = Runner::new().unwrap();
-    let content = match Source::open(&runner, path).await {
+async fn open_error(path: &Path) -> String {
+    let runner = SourceGit::new().unwrap();
+    let content = match ImportSource::open(&runner, path).await {
         Ok(source) => source.content().await.map(|_| ()),
         Err(error) => Err(error),
     };
@@ -33,17 +33,17 @@ async fn refusal(path: &Path) -> String {
 }
 
 #[tokio::test]
-async fn references_are_read_exactly_symbolic_dangling_and_detached_ones_too() {
+async fn reads_dangling_symbolic_refs_and_detached_head() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    ordinary(path);
+    init_with_commits(path);
     git(path, &["symbolic-ref", "refs/remotes/origin/HEAD", "refs/remotes/origin/gone"]);
     git(path, &["checkout", "-q", "--detach"]);
-    let runner = Runner::new().unwrap();
-    let source = Source::open(&runner, path).await.unwrap();
+    let runner = SourceGit::new().unwrap();
+    let source = ImportSource::open(&runner, path).await.unwrap();
     let content = source.content().await.unwrap();
     let oid = git(path, &["rev-parse", "HEAD"]);
-    assert_eq!(content.head, Target::Object(oid.clone()));
+    assert_eq!(content.head, RefTarget::Object(oid.clone()));
     assert_eq!(
         String::from_utf8(content.text).unwrap(),
         format!("HEAD {oid}\n{oid} refs/heads/main\nref:refs/remotes/origin/gone refs/remotes/origin/HEAD\n")
@@ -52,50 +52,50 @@ async fn references_are_read_exactly_symbolic_dangling_and_detached_ones_too() {
 }
 
 #[tokio::test]
-async fn a_shallow_and_a_partial_and_a_broken_source_are_refused_with_a_sentence() {
+async fn rejects_shallow_partial_linked_and_corrupt_sources() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("whole");
     std::fs::create_dir(&path).unwrap();
-    ordinary(&path);
+    init_with_commits(&path);
     let url = format!("file://{}", path.display());
     git(directory.path(), &["clone", "-q", "--depth=1", &url, "shallow"]);
-    assert!(refusal(&directory.path().join("shallow")).await.starts_with("it is shallow"));
+    assert!(open_error(&directory.path().join("shallow")).await.starts_with("the repository is shallow"));
     git(&path, &["config", "uploadpack.allowFilter", "true"]);
     git(directory.path(), &["clone", "-q", "--filter=blob:none", "--bare", &url, "partial.git"]);
-    assert!(refusal(&directory.path().join("partial.git")).await.starts_with("it is a partial clone"));
+    assert!(open_error(&directory.path().join("partial.git")).await.starts_with("the repository is a partial clone"));
     git(&path, &["worktree", "add", "-q", "../linked"]);
-    assert!(refusal(&directory.path().join("linked")).await.starts_with("it is a linked worktree"));
+    assert!(open_error(&directory.path().join("linked")).await.starts_with("this is a linked worktree"));
     std::fs::write(path.join(".git/refs/heads/bad"), "nonsense\n").unwrap();
-    assert!(refusal(&path).await.starts_with("it is broken"));
+    assert!(open_error(&path).await.starts_with("the repository is corrupt"));
 }
 
 #[tokio::test]
-async fn a_sha256_repository_is_known_as_one() {
+async fn detects_sha256_object_format() {
     let directory = tempfile::tempdir().unwrap();
     git(directory.path(), &["init", "-q", "--bare", "--object-format=sha256", "."]);
-    let source = Source::open(&Runner::new().unwrap(), directory.path()).await.unwrap();
+    let source = ImportSource::open(&SourceGit::new().unwrap(), directory.path()).await.unwrap();
     let content = source.content().await.unwrap();
     assert_eq!((content.format, content.tips.len()), (ObjectFormat::Sha256, 0));
     assert_eq!(content.text, b"HEAD ref:refs/heads/main\n");
 }
 
-// Git has them since 2.45.
+// Reftable requires git 2.45 or later.
 #[tokio::test]
-async fn references_in_tables_are_listed_by_git() {
+async fn lists_reftable_refs_with_git() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path();
-    let made =
+    let output =
         Command::new("git").args(["init", "-q", "--ref-format=reftable", "-b", "main"]).arg(path).output();
-    if !made.unwrap().status.success() {
-        return eprintln!("skipped: this git knows no reftable");
+    if !output.unwrap().status.success() {
+        return eprintln!("skipped: this git does not support reftable");
     }
-    let runner = Runner::new().unwrap();
-    let empty = Source::open(&runner, path).await.unwrap().content().await.unwrap();
+    let runner = SourceGit::new().unwrap();
+    let empty = ImportSource::open(&runner, path).await.unwrap().content().await.unwrap();
     assert_eq!(empty.text, b"HEAD ref:refs/heads/main\n");
     git(path, &["commit", "-q", "--allow-empty", "-m", "one"]);
     git(path, &["symbolic-ref", "refs/heads/alias", "refs/heads/main"]);
     let oid = git(path, &["rev-parse", "HEAD"]);
-    let source = Source::open(&runner, path).await.unwrap();
+    let source = ImportSource::open(&runner, path).await.unwrap();
     let content = source.content().await.unwrap();
     let rest = format!("ref:refs/heads/main refs/heads/alias\n{oid} refs/heads/main\n");
     assert_eq!(String::from_utf8(content.text).unwrap(), format!("HEAD ref:refs/heads/main\n{rest}"));
@@ -105,13 +105,13 @@ async fn references_in_tables_are_listed_by_git() {
 }
 
 #[tokio::test]
-async fn lfs_is_detected_from_local_objects_and_from_attributes_anywhere_in_history() {
-    let (directory, runner) = (tempfile::tempdir().unwrap(), Runner::new().unwrap());
+async fn detects_lfs_from_objects_and_historical_attributes() {
+    let (directory, runner) = (tempfile::tempdir().unwrap(), SourceGit::new().unwrap());
     let path = directory.path();
     git(path, &["init", "-q", "."]);
-    let source = Source::open(&runner, path).await.unwrap();
+    let source = ImportSource::open(&runner, path).await.unwrap();
     assert_eq!(source.lfs_warning().await, None);
-    ordinary(path);
+    init_with_commits(path);
     let objects = path.join(".git/lfs/objects/ab/cd");
     fs::create_dir_all(&objects).unwrap();
     assert_eq!(source.lfs_warning().await, None);

@@ -1,41 +1,40 @@
-//! The temporary table of one evaluation's rows.
+//! The temporary table that holds one evaluation's rows.
 //!
-//! It is filled in the order of arrival and indexed once it is whole: a tree that
-//! is kept while rows come in grows out of the engine's small cache of temporary pages,
-//! and each row is then dearer than the one before.
+//! The table is indexed only after all rows have arrived. An index maintained during the load would
+//! outgrow the engine's small cache of temporary pages and slow down every further insert.
 use crate::database::transaction::{Tx, within};
-use crate::database::{DatabaseError, Doing, Engine, Result};
-use crate::model::finding::{Exception, Hints, Lane, ONCE};
+use crate::database::{DatabaseError, SqlContext, Engine, Result};
+use crate::model::finding::{Violation, PlanHints, PriorityClass, DUPLICATE_SUBJECT_HINT};
 use sqlx::types::Json;
 
-/// From so many rows on the planner needs statistics of it.
-const LARGE: i64 = 1_000;
+/// Row count from which the planner needs statistics for the table.
+const ANALYZE_THRESHOLD: i64 = 1_000;
 
 #[derive(serde::Serialize)]
-struct Incoming<'a> {
+struct IncomingRow<'a> {
     subject: String,
     repository_id: Option<i64>,
     fileserver_id: Option<i64>,
-    lane: i64,
+    priority_class: i64,
     priority: i32,
     reason: Option<&'a str>,
-    hints: &'a Hints,
+    hints: &'a PlanHints,
     evidence: &'a serde_json::Map<String, serde_json::Value>,
 }
 
-impl<'a> Incoming<'a> {
-    fn new(row: &'a Exception, last_copies: bool) -> Self {
+impl<'a> IncomingRow<'a> {
+    fn new(row: &'a Violation, last_replicas: bool) -> Self {
         let fileserver = row.subject.fileserver();
         let lane = match fileserver {
-            _ if last_copies => Lane::Last,
-            Some(id) => Lane::Fileserver(id),
-            None => Lane::Common,
+            _ if last_replicas => PriorityClass::LastReplica,
+            Some(id) => PriorityClass::Fileserver(id),
+            None => PriorityClass::Common,
         };
         Self {
             subject: row.subject.to_string(),
             repository_id: row.subject.repository().map(|id| id.0),
             fileserver_id: fileserver.map(|id| id.0),
-            lane: lane.to_sql(),
+            priority_class: lane.to_sql(),
             priority: row.priority,
             reason: row.reason.as_deref(),
             hints: &row.hints,
@@ -44,11 +43,11 @@ impl<'a> Incoming<'a> {
     }
 }
 
-/// Makes it, empty.
-pub(super) async fn make(tx: &mut Tx) -> Result<()> {
-    // A merge that broke off between its two commits left one on its connection.
-    forget(tx).await?;
-    let text = tx.engine().text(
+/// Creates the empty table.
+pub(super) async fn create(tx: &mut Tx) -> Result<()> {
+    // A merge that was interrupted between its two commits leaves the table on its connection.
+    discard(tx).await?;
+    let sql = tx.engine().sql(
         "/* findings::collect, sqlite */ CREATE TEMP TABLE incoming (arrival INTEGER PRIMARY KEY, \
                 subject TEXT NOT NULL, repository_id BIGINT, fileserver_id BIGINT, lane BIGINT NOT NULL, \
                 priority INTEGER NOT NULL, reason TEXT, hints TEXT NOT NULL, evidence TEXT NOT NULL)",
@@ -56,29 +55,31 @@ pub(super) async fn make(tx: &mut Tx) -> Result<()> {
                 subject TEXT NOT NULL, repository_id BIGINT, fileserver_id BIGINT, lane BIGINT NOT NULL, \
                 priority INTEGER NOT NULL, reason TEXT, hints JSONB NOT NULL, evidence JSONB NOT NULL)",
     );
-    within!(tx, c => sqlx::query(text).persistent(false).execute(c).await.map(drop))
-        .doing("making a table for an evaluation's rows")
+    within!(tx, c => sqlx::query(sql).persistent(false).execute(c).await.map(drop))
+        .sql_context("creating a temporary table for evaluation rows")
 }
 
-/// Takes it away from a connection that goes back to its pool; `SQLite`'s is closed.
-pub(super) async fn forget(tx: &mut Tx) -> Result<()> {
+/// Drops the table before the connection returns to the pool. The SQLite connection is closed
+/// instead.
+pub(super) async fn discard(tx: &mut Tx) -> Result<()> {
     if tx.engine() == Engine::Sqlite {
         return Ok(());
     }
-    let text = "/* findings::forget_rows, postgres */ DISCARD TEMP";
-    within!(tx, c => sqlx::query(text).execute(c).await.map(drop)).doing("forgetting an evaluation's rows")
+    let sql = "/* findings::forget_rows, postgres */ DISCARD TEMP";
+    within!(tx, c => sqlx::query(sql).execute(c).await.map(drop)).sql_context("discarding evaluation rows")
 }
 
-/// Adds rows, and tells how many. `known_to`: only those that are findings of this goal already.
+/// Inserts rows and returns their number. With `existing_in_goal`, inserts only rows that are
+/// already findings of that goal.
 pub(super) async fn add(
     tx: &mut Tx,
-    rows: &[Exception],
-    last_copies: bool,
-    known_to: Option<&str>,
+    rows: &[Violation],
+    last_replicas: bool,
+    existing_in_goal: Option<&str>,
 ) -> Result<u64> {
-    let doing = "collecting an evaluation's rows";
-    let rows: Vec<_> = rows.iter().map(|row| Incoming::new(row, last_copies)).collect();
-    let Tx::Postgres(transaction, leash) = tx else {
+    let context = "collecting an evaluation's rows";
+    let rows: Vec<_> = rows.iter().map(|row| IncomingRow::new(row, last_replicas)).collect();
+    let Tx::Postgres(transaction, handle) = tx else {
         return within!(tx, c => sqlx::query(
             "/* findings::add, sqlite */ INSERT INTO incoming (subject, repository_id, fileserver_id, lane, \
                     priority, reason, hints, evidence) \
@@ -87,12 +88,13 @@ pub(super) async fn add(
                FROM json_each($1) WHERE $2 IS NULL \
                  OR EXISTS (SELECT 1 FROM findings f WHERE f.goal = $2 AND f.subject = value->>'subject')",
         )
-        .bind(Json(&rows)).bind(known_to).execute(c).await.map(|done| done.rows_affected()))
-        .doing(doing);
+        .bind(Json(&rows)).bind(existing_in_goal).execute(c).await.map(|result| result.rows_affected()))
+        .sql_context(context);
     };
-    // An array for each column: out of one document the server would turn each value into text and back.
-    let (hints, hints_at) = runs(rows.iter().map(|row| Json(row.hints)));
-    let (evidence, evidence_at) = runs(rows.iter().map(|row| Json(row.evidence)));
+    // Bind one array per column. With a single JSON document, the server would convert each value
+    // to text and back.
+    let (hints, hints_at) = dedup_consecutive(rows.iter().map(|row| Json(row.hints)));
+    let (evidence, evidence_at) = dedup_consecutive(rows.iter().map(|row| Json(row.evidence)));
     let added = sqlx::query(
         "/* findings::add, postgres */ INSERT INTO incoming (subject, repository_id, fileserver_id, lane, \
                 priority, reason, hints, evidence) \
@@ -108,48 +110,50 @@ pub(super) async fn add(
     .bind(column(&rows, |row| row.subject.as_str()))
     .bind(column(&rows, |row| row.repository_id))
     .bind(column(&rows, |row| row.fileserver_id))
-    .bind(column(&rows, |row| row.lane))
+    .bind(column(&rows, |row| row.priority_class))
     .bind(column(&rows, |row| row.priority))
     .bind(column(&rows, |row| row.reason))
     .bind(hints_at)
     .bind(evidence_at)
-    .bind(known_to)
+    .bind(existing_in_goal)
     .bind(hints)
     .bind(evidence);
-    leash.hold(added.execute(&mut **transaction)).await.map(|done| done.rows_affected()).doing(doing)
+    handle.run(added.execute(&mut **transaction)).await.map(|result| result.rows_affected()).sql_context(context)
 }
 
-fn column<'a, T>(rows: &'a [Incoming<'a>], of: impl Fn(&'a Incoming<'a>) -> T) -> Vec<T> {
-    rows.iter().map(of).collect()
+fn column<'a, T>(rows: &'a [IncomingRow<'a>], extract: impl Fn(&'a IncomingRow<'a>) -> T) -> Vec<T> {
+    rows.iter().map(extract).collect()
 }
 
-/// The values without those that repeat the one before, and the place of each among these, from 1. The rows of a flood have
-/// the same documents, which the server then reads once for a batch.
-fn runs<T: PartialEq>(values: impl Iterator<Item = T>) -> (Vec<T>, Vec<i32>) {
-    let (mut kept, mut places, mut place) = (Vec::new(), Vec::new(), 0);
+/// Collapses consecutive duplicates. Returns the remaining values and each input's 1-based index
+/// into them. Rows in a flood share their JSON documents, so the server parses each only once per
+/// batch.
+fn dedup_consecutive<T: PartialEq>(values: impl Iterator<Item = T>) -> (Vec<T>, Vec<i32>) {
+    let (mut unique, mut indexes, mut position) = (Vec::new(), Vec::new(), 0);
     for value in values {
-        if kept.last() != Some(&value) {
-            kept.push(value);
-            place += 1;
+        if unique.last() != Some(&value) {
+            unique.push(value);
+            position += 1;
         }
-        places.push(place);
+        indexes.push(position);
     }
-    (kept, places)
+    (unique, indexes)
 }
 
-/// Indexes the rows once they are all there, which finds a subject that came twice, and lets the planner know them.
-pub(super) async fn index(tx: &mut Tx, kept: i64) -> Result<()> {
+/// Creates the unique index, which detects duplicate subjects, and analyzes the table if it is
+/// large.
+pub(super) async fn index(tx: &mut Tx, row_count: i64) -> Result<()> {
     tx.savepoint("SAVEPOINT indexing").await?;
     let indexed = within!(&mut *tx, c => sqlx::query(
         "/* findings::index */ CREATE UNIQUE INDEX incoming_by_subject ON incoming (subject)",
     )
     .persistent(false).execute(c).await.map(drop));
     match indexed {
-        Err(error) if is_twice(&error) => return Err(twice(tx).await?),
-        other => other.doing("indexing an evaluation's rows")?,
+        Err(error) if is_unique_violation(&error) => return Err(duplicate_error(tx).await?),
+        other => other.sql_context("indexing an evaluation's rows")?,
     }
     let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
-    if kept < LARGE {
+    if row_count < ANALYZE_THRESHOLD {
         return Ok(());
     }
     sqlx::query("/* findings::analyze, postgres */ ANALYZE incoming")
@@ -157,12 +161,12 @@ pub(super) async fn index(tx: &mut Tx, kept: i64) -> Result<()> {
         .execute(&mut **transaction)
         .await
         .map(drop)
-        .doing("analyzing an evaluation's rows")
+        .sql_context("analyzing an evaluation's rows")
 }
 
-/// `PostgreSQL` learns late how many findings a goal has: by what it knew, it looked each of 380,000 rows up, three
-/// times. Both sides of joins with this table are whole sets, so they are hashed whatever it believes.
-pub(super) async fn plan_for_sets(tx: &mut Tx) -> Result<()> {
+/// Disables nested loops, because joins with this table always involve whole sets. PostgreSQL's
+/// estimate of a goal's findings lags, and once caused three lookups for each of 380,000 rows.
+pub(super) async fn configure_planner(tx: &mut Tx) -> Result<()> {
     let Tx::Postgres(transaction, _) = tx else { return Ok(()) };
     sqlx::query(
         "/* findings::plan, postgres */ SELECT set_config('enable_nestloop', 'off', true), \
@@ -171,23 +175,23 @@ pub(super) async fn plan_for_sets(tx: &mut Tx) -> Result<()> {
     .execute(&mut **transaction)
     .await
     .map(drop)
-    .doing("beginning a merge")
+    .sql_context("configuring the planner for a merge")
 }
 
-/// Whether an index found one value in two rows: PostgreSQL's code, and SQLite's.
-fn is_twice(error: &sqlx::Error) -> bool {
+/// Whether the error is a unique violation on PostgreSQL or SQLite.
+fn is_unique_violation(error: &sqlx::Error) -> bool {
     let code = error.as_database_error().and_then(sqlx::error::DatabaseError::code);
     matches!(code.as_deref(), Some("23505" | "2067"))
 }
 
-/// Which subject it was that came twice.
-async fn twice(tx: &mut Tx) -> Result<DatabaseError> {
+/// Builds an error that names a duplicate subject.
+async fn duplicate_error(tx: &mut Tx) -> Result<DatabaseError> {
     tx.savepoint("ROLLBACK TO SAVEPOINT indexing").await?;
-    let twice: Option<String> = within!(tx, c => sqlx::query_scalar(
+    let duplicate_error: Option<String> = within!(tx, c => sqlx::query_scalar(
         "/* findings::twice */ SELECT subject FROM incoming GROUP BY subject HAVING count(*) > 1 LIMIT 1",
     )
     .persistent(false).fetch_optional(c).await)
-    .doing("looking for a subject that came twice")?;
-    let subject = twice.as_deref().unwrap_or("a subject");
-    Ok(DatabaseError::Refused(format!("{subject} was returned twice in one evaluation: {ONCE}")))
+    .sql_context("finding a duplicate subject")?;
+    let subject = duplicate_error.as_deref().unwrap_or("a subject");
+    Ok(DatabaseError::Rejected(format!("{subject} was returned twice in one evaluation: {DUPLICATE_SUBJECT_HINT}")))
 }

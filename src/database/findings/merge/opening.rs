@@ -1,140 +1,143 @@
-//! Subjects that were returned and are no findings yet become findings.
+//! Opens findings for newly returned subjects.
 //!
-//! Writing a lost fileserver's takes longer than finding them. So where a flood of them could start at once, the merge opens
-//! the most urgent, and repairs begin while a second transaction opens the others (decision 0031). Brakes have seen all
-//! of them by then, and the goal's count is the whole one: it is as if `max-rows` were small for some seconds.
-use super::{Count, MergeInto, incoming};
+//! After a fileserver is lost, inserting its findings takes longer than computing them. If a flood
+//! of findings could start immediately, the merge opens only the most urgent, and repairs begin
+//! while a second transaction opens the rest (decision 0031). Circuit breakers and the goal's count
+//! already reflect all rows, so the effect is that of a small `max-rows` for a few seconds.
+use super::{RowCounts, MergeParams, incoming};
 use crate::database::transaction::{Tx, within};
-use crate::database::{Doing, Engine, Result, brakes, goals};
+use crate::database::{SqlContext, Engine, Result, circuit_breakers, goals};
 use crate::model::Millis;
 use crate::model::finding::Deferral;
 use crate::model::id::EvaluationId;
 use sqlx::types::Json;
 
-/// No moment makes such a finding ready, evaluations do: the end of the year 9999.
-const NOT_BY_TIME: Millis = 253_402_300_799_000;
-/// More new findings than this are a flood: to write them takes about a second.
-pub const FLOOD: i64 = 50_000;
-/// So many of a flood open first. Their repairs take the processors from the one statement that writes the others: on two
-/// cores it took 40 s beside 5,000 of them, and 8 s alone. Limits on starts count by the minute, so the others catch up.
-const FIRST: i64 = 100;
-/// So many new findings make plans wrong that were made for fewer.
-const MANY: i64 = 5_000;
+/// The end of the year 9999. Used as `next_at` for findings that only an evaluation can make ready.
+const FAR_FUTURE: Millis = 253_402_300_799_000;
+/// More new findings than this are a flood. Inserting this many takes about a second.
+pub const FLOOD_THRESHOLD: i64 = 50_000;
+/// Number of findings of a flood that are opened first. Their repairs compete for CPU with the
+/// insert of the rest: on two cores it took 40 s alongside 5,000 of them and 8 s alone. Start
+/// limits are per minute, so the rest catch up.
+const FIRST_BATCH_SIZE: i64 = 100;
+/// Number of new findings that makes existing query plans unsuitable.
+const ANALYZE_THRESHOLD: i64 = 5_000;
 
-/// What findings that open now have in common.
-pub(super) struct Fresh {
+/// Values shared by all findings that one merge opens.
+pub(super) struct OpenContext {
     pub evaluation: EvaluationId,
     pub now: Millis,
-    /// Of the evaluation, among those of its goal that finished.
-    pub number: i64,
-    pub brake: Option<String>,
+    /// Sequence number among the goal's completed evaluations.
+    pub sequence: i64,
+    pub breaker: Option<String>,
 }
 
-impl Fresh {
-    /// State, deferral, `ripe_at` and `next_at` of those that no lane of last copies passes.
-    fn start(&self, into: &MergeInto) -> (&'static str, Option<Deferral>, Option<i64>, Millis) {
-        if into.repair.is_none() {
+impl OpenContext {
+    /// Returns the initial state, deferral, `ripe_at` and `next_at` of new findings.
+    fn initial_state(&self, params: &MergeParams) -> (&'static str, Option<Deferral>, Option<i64>, Millis) {
+        if params.repair.is_none() {
             return ("waiting", None, None, self.now);
         }
-        if into.in_a_row > 1 {
-            let evaluations = i64::from(into.in_a_row);
-            let until = self.number + evaluations - 1;
-            return ("waiting", Some(Deferral::Ripening { evaluations, until }), Some(until), NOT_BY_TIME);
+        if params.required_evaluations > 1 {
+            let evaluations = i64::from(params.required_evaluations);
+            let until = self.sequence + evaluations - 1;
+            return ("waiting", Some(Deferral::AwaitingConfirmation { evaluations, until }), Some(until), FAR_FUTURE);
         }
-        match &self.brake {
-            Some(name) => ("held", Some(brakes::braked(name)), None, self.now),
+        match &self.breaker {
+            Some(name) => ("held", Some(circuit_breakers::deferral_for(name)), None, self.now),
             None => ("ready", None, None, self.now),
         }
     }
 }
 
-/// Opens what the merge itself does: how many, and whether these are all that there is room for. Whoever is open and was
-/// returned keeps its place.
-pub(super) async fn first(tx: &mut Tx, into: &MergeInto, count: Count, fresh: &Fresh) -> Result<(i64, bool)> {
-    let open = open_already(tx, into).await?;
-    // What was not returned is closed by now. So if as many are open as were returned, they are the same.
-    if !count.at_least && open == count.kept {
+/// Opens the findings that belong in the merge transaction. Returns their number and whether all
+/// that fit were opened. Existing findings take precedence over new ones.
+pub(super) async fn open_first_batch(tx: &mut Tx, params: &MergeParams, count: RowCounts, open_context: &OpenContext) -> Result<(i64, bool)> {
+    let open = count_open(tx, params).await?;
+    // Missing subjects are already closed, so equal counts imply equal sets.
+    if !count.truncated && open == count.kept {
         return Ok((0, true));
     }
-    let (room, (state, ..)) = (into.most - open, fresh.start(into));
-    let flood = room.min(count.kept - open) > FLOOD && state == "ready" && tx.engine() == Engine::Postgres;
+    let (remaining, (state, ..)) = (params.max_findings - open, open_context.initial_state(params));
+    let flood = remaining.min(count.kept - open) > FLOOD_THRESHOLD && state == "ready" && tx.engine() == Engine::Postgres;
     let opened =
-        if flood { insert(tx, into, fresh, URGENT, FIRST) } else { insert(tx, into, fresh, ANY, room) };
+        if flood { insert(tx, params, open_context, INSERT_MOST_URGENT, FIRST_BATCH_SIZE) } else { insert(tx, params, open_context, INSERT_ANY, remaining) };
     let opened = opened.await?;
-    if flood || opened >= MANY {
-        tell_planner(tx, opened).await?;
+    if flood || opened >= ANALYZE_THRESHOLD {
+        analyze_if_stale(tx, opened).await?;
     }
     Ok((opened, !flood))
 }
 
-/// Statements that were prepared while there were few findings read the table whole, some once for each attempt, until it is
-/// analyzed: that was ten seconds for a round of dispatch, in the first minute of a flood.
-async fn tell_planner(tx: &mut Tx, opened: i64) -> Result<()> {
+/// Analyzes the findings table if its statistics are far too low. Statements prepared for a small
+/// table keep using full scans, some once per attempt, which made a dispatch round take ten seconds
+/// early in a flood.
+async fn analyze_if_stale(tx: &mut Tx, opened: i64) -> Result<()> {
     if tx.engine() == Engine::Sqlite {
         return Ok(());
     }
-    let doing = "analyzing the findings";
-    let text = "/* findings::believed, postgres */ SELECT reltuples < $1 FROM pg_class \
+    let context = "analyzing findings";
+    let sql = "/* findings::believed, postgres */ SELECT reltuples < $1 FROM pg_class \
                 WHERE oid = CAST('findings' AS regclass)";
-    let few: bool =
-        within!(&mut *tx, c => sqlx::query_scalar(text).bind(opened).fetch_one(c).await).doing(doing)?;
-    if few {
-        let text = "/* findings::analyze_open, postgres */ ANALYZE (SKIP_LOCKED) findings";
-        within!(tx, c => sqlx::query(text).execute(c).await.map(drop)).doing(doing)?;
+    let stale: bool =
+        within!(&mut *tx, c => sqlx::query_scalar(sql).bind(opened).fetch_one(c).await).sql_context(context)?;
+    if stale {
+        let sql = "/* findings::analyze_open, postgres */ ANALYZE (SKIP_LOCKED) findings";
+        within!(tx, c => sqlx::query(sql).execute(c).await.map(drop)).sql_context(context)?;
     }
     Ok(())
 }
 
-/// Opens the others of a flood, and tells how many. The merge stands whatever happens here: what is not opened now, the next
-/// evaluation opens.
-pub(super) async fn rest(mut tx: Tx, into: &MergeInto, fresh: &Fresh) -> i64 {
-    let opened = match open_rest(&mut tx, into, fresh).await {
+/// Opens the rest of a flood and returns the number opened. The merge is already committed, so
+/// after a failure the next evaluation opens them.
+pub(super) async fn open_remaining(mut tx: Tx, params: &MergeParams, open_context: &OpenContext) -> i64 {
+    let opened = match try_open_remaining(&mut tx, params, open_context).await {
         Ok(opened) => opened,
         Err(error) => {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
-                "only the most urgent findings were opened; the next evaluation opens the others"
+                "opened only the most urgent findings; the next evaluation will open the rest"
             );
             return 0;
         }
     };
-    if let Err(error) = after_rest(tx, opened).await {
-        tracing::warn!(error = &error as &dyn std::error::Error, "a flood of findings was not analyzed");
+    if let Err(error) = clean_up(tx, opened).await {
+        tracing::warn!(error = &error as &dyn std::error::Error, "failed to analyze findings after a bulk insert");
     }
     opened
 }
 
-/// What the backlog need not wait for.
-async fn after_rest(mut tx: Tx, opened: i64) -> Result<()> {
-    tell_planner(&mut tx, opened).await?;
-    incoming::forget(&mut tx).await?;
+/// Cleanup that runs after the new findings are committed.
+async fn clean_up(mut tx: Tx, opened: i64) -> Result<()> {
+    analyze_if_stale(&mut tx, opened).await?;
+    incoming::discard(&mut tx).await?;
     tx.commit().await
 }
 
-async fn open_rest(tx: &mut Tx, into: &MergeInto, fresh: &Fresh) -> Result<i64> {
-    incoming::plan_for_sets(tx).await?;
-    let (_, _, finished) = goals::lock(tx, &into.goal, into.began_at).await?;
-    // Where a later evaluation was merged between the two, its rows are what is true.
-    let room = if finished == fresh.number { into.most - open_already(tx, into).await? } else { 0 };
-    let opened = insert(tx, into, fresh, ANY, room).await?;
+async fn try_open_remaining(tx: &mut Tx, params: &MergeParams, open_context: &OpenContext) -> Result<i64> {
+    incoming::configure_planner(tx).await?;
+    let (_, _, finished) = goals::lock(tx, &params.goal, params.began_at).await?;
+    // If a later evaluation was merged between the two transactions, its rows take precedence.
+    let remaining = if finished == open_context.sequence { params.max_findings - count_open(tx, params).await? } else { 0 };
+    let opened = insert(tx, params, open_context, INSERT_ANY, remaining).await?;
     within!(&mut *tx, c => sqlx::query(
         "/* findings::opened_more */ UPDATE evaluations SET opened = opened + $2 WHERE id = $1",
     )
-    .bind(fresh.evaluation).bind(opened).execute(c).await.map(drop))
-    .doing("recording an evaluation")?;
-    tx.commit_and_go_on().await?;
+    .bind(open_context.evaluation).bind(opened).execute(c).await.map(drop))
+    .sql_context("recording an evaluation")?;
+    tx.commit_and_chain().await?;
     Ok(opened)
 }
 
-pub(super) async fn open_already(tx: &mut Tx, into: &MergeInto) -> Result<i64> {
+pub(super) async fn count_open(tx: &mut Tx, params: &MergeParams) -> Result<i64> {
     within!(tx, c => sqlx::query_scalar(
         "/* findings::open_already */ SELECT count(*) FROM findings WHERE goal = $1",
     )
-    .bind(&into.goal).fetch_one(c).await)
-    .doing("counting the open findings of a goal")
+    .bind(&params.goal).fetch_one(c).await)
+    .sql_context("counting a goal's open findings")
 }
 
-const ANY: &str = "/* findings::open */ INSERT INTO findings (goal, subject, repository_id, fileserver_id, repair, lane, \
+const INSERT_ANY: &str = "/* findings::open */ INSERT INTO findings (goal, subject, repository_id, fileserver_id, repair, lane, \
                 priority, reason, hints, evidence, opened_at, opened_evaluation, state, held_by, deferral, ripe_at, \
                 next_at) \
          SELECT $1, i.subject, i.repository_id, i.fileserver_id, CAST($2 AS TEXT), i.lane, i.priority, i.reason, \
@@ -142,7 +145,7 @@ const ANY: &str = "/* findings::open */ INSERT INTO findings (goal, subject, rep
            FROM incoming i \
           WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.goal = $1 AND f.subject = i.subject) LIMIT $10";
 
-const URGENT: &str = "/* findings::open_urgent, postgres */ INSERT INTO findings (goal, subject, repository_id, fileserver_id, \
+const INSERT_MOST_URGENT: &str = "/* findings::open_urgent, postgres */ INSERT INTO findings (goal, subject, repository_id, fileserver_id, \
                 repair, lane, priority, reason, hints, evidence, opened_at, opened_evaluation, state, held_by, deferral, \
                 ripe_at, next_at) \
          SELECT $1, i.subject, i.repository_id, i.fileserver_id, CAST($2 AS TEXT), i.lane, i.priority, i.reason, \
@@ -151,16 +154,16 @@ const URGENT: &str = "/* findings::open_urgent, postgres */ INSERT INTO findings
                   WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.goal = $1 AND f.subject = n.subject) \
                   ORDER BY n.priority DESC LIMIT $10) AS i";
 
-async fn insert(tx: &mut Tx, into: &MergeInto, fresh: &Fresh, which: &'static str, most: i64) -> Result<i64> {
-    if most <= 0 {
+async fn insert(tx: &mut Tx, params: &MergeParams, open_context: &OpenContext, sql: &'static str, limit: i64) -> Result<i64> {
+    if limit <= 0 {
         return Ok(0);
     }
-    let (state, deferral, ripe_at, next_at) = fresh.start(into);
-    let held_by = fresh.brake.as_ref().filter(|_| state == "held");
-    let opened = within!(tx, c => sqlx::query(which)
-        .bind(&into.goal).bind(&into.repair).bind(fresh.now).bind(fresh.evaluation).bind(state).bind(held_by)
-        .bind(deferral.as_ref().map(Json)).bind(ripe_at).bind(next_at).bind(most).persistent(false)
-        .execute(c).await.map(|done| done.rows_affected()))
-    .doing("opening findings")?;
+    let (state, deferral, ripe_at, next_at) = open_context.initial_state(params);
+    let held_by = open_context.breaker.as_ref().filter(|_| state == "held");
+    let opened = within!(tx, c => sqlx::query(sql)
+        .bind(&params.goal).bind(&params.repair).bind(open_context.now).bind(open_context.evaluation).bind(state).bind(held_by)
+        .bind(deferral.as_ref().map(Json)).bind(ripe_at).bind(next_at).bind(limit).persistent(false)
+        .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("opening findings")?;
     Ok(i64::try_from(opened).unwrap_or(i64::MAX))
 }

@@ -1,8 +1,9 @@
-//! Conditions that say something else than they seem to: always, never, or other things grouped than one reads.
+//! Conditions that say something else than they seem to: always, never, or other things grouped
+//! than one reads.
 
-use super::Text;
-use crate::goal::text::At;
-use crate::goal::token::Kind;
+use super::QueryTokens;
+use crate::goal::diagnostic::Diagnostic;
+use crate::goal::token::TokenKind;
 use std::ops::Range;
 
 /// Moments that are not always past.
@@ -21,11 +22,11 @@ struct Comparison {
     right: Range<usize>,
 }
 
-impl Text<'_> {
+impl QueryTokens<'_> {
     /// Every such condition.
-    pub(super) fn odd_conditions(&self) -> Vec<At> {
+    pub(super) fn odd_conditions(&self) -> Vec<Diagnostic> {
         let all = 0..self.all.len();
-        let each = |look: fn(&Self, usize) -> Option<At>| all.clone().find_map(|index| look(self, index));
+        let each = |look: fn(&Self, usize) -> Option<Diagnostic>| all.clone().find_map(|index| look(self, index));
         let found = [
             self.not_in(),
             self.compared_with_null(),
@@ -42,10 +43,10 @@ impl Text<'_> {
     /// Where a name or a constant that begins here ends.
     fn operand(&self, start: usize) -> Option<Range<usize>> {
         let is_name =
-            |index| self.token(index).is_some_and(|token| matches!(token.kind, Kind::Word | Kind::Quoted));
+            |index| self.token(index).is_some_and(|token| matches!(token.kind, TokenKind::Word | TokenKind::Quoted));
         let one = matches!(
             self.token(start)?.kind,
-            Kind::Word | Kind::Quoted | Kind::Param | Kind::Number | Kind::Text
+            TokenKind::Word | TokenKind::Quoted | TokenKind::Param | TokenKind::Number | TokenKind::Text
         );
         let dotted = is_name(start) && self.is_symbol(start + 1, ".") && is_name(start + 2);
         one.then_some(start..start + if dotted { 3 } else { 1 })
@@ -69,7 +70,7 @@ impl Text<'_> {
     }
 
     fn is_constant(&self, range: &Range<usize>) -> bool {
-        self.token(range.start).is_some_and(|token| matches!(token.kind, Kind::Number | Kind::Text))
+        self.token(range.start).is_some_and(|token| matches!(token.kind, TokenKind::Number | TokenKind::Text))
     }
 
     /// From the first of these tokens to the last, as the file has it.
@@ -79,17 +80,17 @@ impl Text<'_> {
     }
 
     /// A column or a parameter that is compared with itself.
-    fn with_itself(&self, start: usize) -> Option<At> {
+    fn with_itself(&self, start: usize) -> Option<Diagnostic> {
         let one = self.comparison(start)?;
         let is_it = !self.is_constant(&one.left) && self.written(&one.left) == self.written(&one.right);
         let said = self.source_of(start, one.right.end - 1);
         let message =
             || format!("{said} is true of every row or of none: one side is meant to be something else");
-        is_it.then(|| Some(At::new(self.token(start)?.start, message())))?
+        is_it.then(|| Some(Diagnostic::new(self.token(start)?.start, message())))?
     }
 
     /// `a = 1 AND a = 2`, `a <> 1 OR a <> 2`.
-    fn contradiction(&self, start: usize) -> Option<At> {
+    fn contradiction(&self, start: usize) -> Option<Diagnostic> {
         let first = self.comparison(start)?;
         let second = self.comparison(first.right.end + 1)?;
         let differ = self.is_constant(&first.right)
@@ -108,11 +109,11 @@ impl Text<'_> {
                 ("<>" | "!=", "or") => ("always", "AND"),
                 _ => return None,
             };
-        Some(At::new(self.token(start)?.start, format!("{said} is {is} true: is {other} meant?")))
+        Some(Diagnostic::new(self.token(start)?.start, format!("{said} is {is} true: is {other} meant?")))
     }
 
     /// `verified_at < :now + :age`: what was is before what will be.
-    fn ahead(&self, now: usize) -> Option<At> {
+    fn ahead(&self, now: usize) -> Option<Diagnostic> {
         if !self.text(now).eq_ignore_ascii_case(":now") || !self.is_symbol(now + 1, "+") {
             return None;
         }
@@ -123,11 +124,11 @@ impl Text<'_> {
         let is = if self.is_symbol(column + 1, "<") { "always" } else { "never" };
         let message = || format!("{name} is past, and :now + … is not: this is {is} true; write :now - :age");
         let is_past = name.ends_with("_at") && !AHEAD.contains(&name.as_str());
-        is_past.then(|| Some(At::new(self.token(column)?.start, message())))?
+        is_past.then(|| Some(Diagnostic::new(self.token(column)?.start, message())))?
     }
 
     /// `bytes >> :size`, which is a number and no comparison.
-    fn moved_bits(&self, start: usize) -> Option<At> {
+    fn moved_bits(&self, start: usize) -> Option<Diagnostic> {
         let left = self.operand(start)?;
         let sign = self.source_of(left.end, left.end + 1);
         let one = [(">>", ">"), ("<<", "<")].into_iter().find(|(moves, _)| *moves == sign);
@@ -140,11 +141,11 @@ impl Text<'_> {
         let (name, value) = (self.written(&left), self.source_of(right.start, right.end - 1));
         let message =
             || format!("{name} {sign} {value} moves bits and compares nothing: write {name} {meant} {value}");
-        (begins && ends).then(|| Some(At::new(self.token(start)?.start, message())))?
+        (begins && ends).then(|| Some(Diagnostic::new(self.token(start)?.start, message())))?
     }
 
     /// A JOIN that says not what belongs together.
-    fn joined_with_all(&self, join: usize) -> Option<At> {
+    fn joined_with_all(&self, join: usize) -> Option<Diagnostic> {
         let before = join.checked_sub(1)?;
         if !self.is(join, "join") || self.is(before, "cross") || self.is(before, "natural") {
             return None;
@@ -156,12 +157,13 @@ impl Text<'_> {
         let next = words.find(|index| ends.iter().any(|word| self.is(*index, word)));
         let is_said = next.is_some_and(|index| self.is(index, "on") || self.is(index, "using"));
         let message = "this JOIN has no ON: every row is joined with every other";
-        (!is_said).then(|| At::new(token.start, message))
+        (!is_said).then(|| Diagnostic::new(token.start, message))
     }
 
     /// `a OR b AND c`, which is `a OR (b AND c)`.
-    fn mixed(&self) -> Option<At> {
-        // For each open parenthesis: the word that joined its conditions first, and whether a BETWEEN waits for its AND.
+    fn mixed(&self) -> Option<Diagnostic> {
+        // For each open parenthesis: the word that joined its conditions first, and whether a
+        // BETWEEN waits for its AND.
         let mut levels: Vec<(Option<&str>, bool)> = vec![(None, false)];
         for (depth, token) in &self.all {
             levels.truncate(depth + 1);
@@ -176,7 +178,7 @@ impl Text<'_> {
                 *between = false;
             } else if word.is_some() && joined.is_some() && *joined != word {
                 let message = "AND binds tighter than OR: put what belongs together in parentheses";
-                return Some(At::new(token.start, message));
+                return Some(Diagnostic::new(token.start, message));
             } else if word.is_some() {
                 *joined = word;
             }

@@ -1,11 +1,12 @@
-//! What is compared and is of two kinds: sizes and durations, moments and truths, numbers and texts; and ids of
-//! something else. What a column is, its name says: only the fleet's own tables are judged.
+//! What is compared and is of two kinds: sizes and durations, moments and truths, numbers and
+//! texts; and ids of something else. What a column is, its name says: only the fleet's own tables
+//! are judged.
 
-use super::Text;
+use super::QueryTokens;
 use crate::goal::Goal;
-use crate::goal::text::At;
-use crate::goal::token::Kind;
-use crate::goal::value::{Unit, Value, size};
+use crate::goal::diagnostic::Diagnostic;
+use crate::goal::token::TokenKind;
+use crate::goal::value::{Unit, ParamValue, size};
 use crate::goal::{header, sql};
 
 /// What a column holds.
@@ -42,17 +43,17 @@ struct Compared {
     value: usize,
 }
 
-impl Text<'_> {
+impl QueryTokens<'_> {
     /// Every comparison of two kinds, and every id of another table.
-    pub(super) fn other_kinds(&self, goal: &Goal) -> Vec<At> {
-        if !goal.asks_fleet() {
+    pub(super) fn other_kinds(&self, goal: &Goal) -> Vec<Diagnostic> {
+        if !goal.uses_fleet_database() {
             return Vec::new();
         }
         let compared = (0..self.all.len()).filter_map(|index| self.compared(index));
         let wrong = compared.filter_map(|one| {
             let column = self.token(one.column)?;
             let said = self.wrong(goal, Column::of(&column.name(self.source))?, &one)?;
-            Some(At::new(column.start, said))
+            Some(Diagnostic::new(column.start, said))
         });
         let all = 0..self.all.len();
         wrong
@@ -63,21 +64,22 @@ impl Text<'_> {
             .collect()
     }
 
-    /// The first number of the fleet's that is compared with a text, written there or given by a parameter.
-    pub(super) fn number_with_text(&self, goal: &Goal) -> Option<At> {
-        if !goal.asks_fleet() {
+    /// The first number of the fleet's that is compared with a text, written there or given by a
+    /// parameter.
+    pub(super) fn number_with_text(&self, goal: &Goal) -> Option<Diagnostic> {
+        if !goal.uses_fleet_database() {
             return None;
         }
         (0..self.all.len()).filter_map(|index| self.compared(index)).find_map(|one| {
             let (column, value) = (self.token(one.column)?, self.token(one.value)?);
             let kind = Column::of(&column.name(self.source))?;
             let (name, said) = (self.text(one.column), value.text(self.source));
-            let told = |written: &str| Some(At::new(column.start, text(kind, name, written)?));
+            let told = |written: &str| Some(Diagnostic::new(column.start, text(kind, name, written)?));
             match value.kind {
-                Kind::Text => told(said),
-                Kind::Param => {
+                TokenKind::Text => told(said),
+                TokenKind::Param => {
                     let param = said.trim_start_matches(':');
-                    let given = goal.params.get(param).filter(|given| matches!(given, Value::Text(_)))?;
+                    let given = goal.params.get(param).filter(|given| matches!(given, ParamValue::Text(_)))?;
                     let at = told(&given.to_string())?;
                     Some(self.text_param(goal, param).unwrap_or(at))
                 }
@@ -87,7 +89,7 @@ impl Text<'_> {
     }
 
     /// `NOT removed_at`, `WHERE bytes`: a column that is no truth and is a condition all the same.
-    fn alone(&self, column: usize) -> Option<At> {
+    fn alone(&self, column: usize) -> Option<Diagnostic> {
         let token = self.token(column)?;
         let name = token.name(self.source);
         let kind = Column::of(&name)?;
@@ -108,34 +110,35 @@ impl Text<'_> {
                  and > stand in quotes)"
             ),
         };
-        ends.then(|| At::new(token.start, message()))
+        ends.then(|| Diagnostic::new(token.start, message()))
     }
 
     /// `:now - x` where x is no duration.
-    fn shifted(&self, goal: &Goal, now: usize) -> Option<At> {
-        let is_now = self.token(now)?.kind == Kind::Param && self.text(now) == ":now";
+    fn shifted(&self, goal: &Goal, now: usize) -> Option<Diagnostic> {
+        let is_now = self.token(now)?.kind == TokenKind::Param && self.text(now) == ":now";
         let value = self.token(now + 2).filter(|_| is_now && self.is_any(Some(now + 1), &["+", "-"]))?;
         let (sign, said) = (self.text(now + 1), value.text(self.source));
         let message = match value.kind {
-            Kind::Number if !self.is_any(Some(now + 3), &["*", "/"]) => format!(
+            TokenKind::Number if !self.is_any(Some(now + 3), &["*", "/"]) => format!(
                 ":now counts milliseconds, and {said} are so many: write :now {sign} :age, with `-- param: age = 7d`"
             ),
-            Kind::Param if let Some(written) = bare_number(goal, said.trim_start_matches(':')) => format!(
+            TokenKind::Param if let Some(written) = bare_number(goal, said.trim_start_matches(':')) => format!(
                 "{said} is {written} milliseconds: write a length of time, such as `-- param: {} = {written}d`",
                 said.trim_start_matches(':')
             ),
-            Kind::Param => {
+            TokenKind::Param => {
                 let (written, kind) = kind_of(goal, said.trim_start_matches(':'))?;
                 let what = Some(kind).filter(|kind| *kind != "a duration")?;
                 format!("{said} is {what} ({written}), and no length of time: write a duration, such as 7d")
             }
             _ => return None,
         };
-        Some(At::new(value.start, message))
+        Some(Diagnostic::new(value.start, message))
     }
 
-    /// `bytes / 1024 / 1024 > 1`, which is not true of a size and a half: whole numbers are divided without a rest.
-    fn divided(&self, column: usize) -> Option<At> {
+    /// `bytes / 1024 / 1024 > 1`, which is not true of a size and a half: whole numbers are divided
+    /// without a rest.
+    fn divided(&self, column: usize) -> Option<Diagnostic> {
         let token = self.token(column)?;
         let name = token.name(self.source);
         if Column::of(&name) != Some(Column::Bytes) {
@@ -157,11 +160,11 @@ impl Text<'_> {
         // Of a share of something else, such as a tenth that is free, it makes no difference.
         let value = end + 1 + usize::from(or_equal);
         let is_number = self.token(value).is_some() && is_whole(value);
-        (end > column + 1 && is_wrong && is_number).then(|| At::new(token.start, message()))
+        (end > column + 1 && is_wrong && is_number).then(|| Diagnostic::new(token.start, message()))
     }
 
     /// `bytes / 1024 || ' KiB'`, which SQLite reads as `bytes / (1024 || ' KiB')`.
-    pub(super) fn joined_sum(&self) -> Option<At> {
+    pub(super) fn joined_sum(&self) -> Option<Diagnostic> {
         let counting = ["+", "-", "*", "/"];
         let found = self.first(|index| {
             let is_join = self.is_symbol(index, "|") && self.is_symbol(index + 1, "|");
@@ -169,7 +172,7 @@ impl Text<'_> {
             is_join && (self.is_any(before.checked_sub(1), &counting) || self.is_any(Some(after), &counting))
         })?;
         let message = "SQLite joins texts before it counts: put the sum beside || in parentheses";
-        Some(At::new(found.start, message))
+        Some(Diagnostic::new(found.start, message))
     }
 
     /// Where the name, call or parenthesis begins that ends right before an index.
@@ -182,7 +185,7 @@ impl Text<'_> {
             };
             start = (0..start).rev().find(open).unwrap_or(start);
             let is_call =
-                start.checked_sub(1).and_then(|at| self.token(at)).is_some_and(|one| one.kind == Kind::Word);
+                start.checked_sub(1).and_then(|at| self.token(at)).is_some_and(|one| one.kind == TokenKind::Word);
             start -= usize::from(is_call);
         }
         if self.is_any(start.checked_sub(1), &["."]) { start.saturating_sub(2) } else { start }
@@ -208,20 +211,20 @@ impl Text<'_> {
     }
 
     /// `bytes + ' bytes'`: a text that is counted with.
-    pub(super) fn counted_text(&self) -> Option<At> {
+    pub(super) fn counted_text(&self) -> Option<Diagnostic> {
         let counting = ["+", "-", "*", "/"];
         let found = self.first(|index| {
-            let is_text = self.token(index).is_some_and(|token| token.kind == Kind::Text);
+            let is_text = self.token(index).is_some_and(|token| token.kind == TokenKind::Text);
             is_text
                 && (self.is_any(index.checked_sub(1), &counting) || self.is_any(Some(index + 1), &counting))
         })?;
         let said = found.text(self.source);
-        Some(At::new(found.start, format!("the text {said} is counted with: texts are joined with ||")))
+        Some(Diagnostic::new(found.start, format!("the text {said} is counted with: texts are joined with ||")))
     }
 
     /// The comparison that a column stands in with one other thing, on either side of it.
     fn compared(&self, column: usize) -> Option<Compared> {
-        let token = self.token(column).filter(|token| matches!(token.kind, Kind::Word | Kind::Quoted))?;
+        let token = self.token(column).filter(|token| matches!(token.kind, TokenKind::Word | TokenKind::Quoted))?;
         Column::of(&token.name(self.source))?;
         let start = if self.is_any(column.checked_sub(1), &["."]) { column.checked_sub(2)? } else { column };
         let (operators, counting) = (["<", ">", "=", "!"], ["+", "-", "*", "/", "|", "."]);
@@ -248,9 +251,9 @@ impl Text<'_> {
         let value = self.token(one.value)?;
         let said = value.text(self.source);
         match (column, value.kind) {
-            (_, Kind::Param) => param(goal, column, name, said.trim_start_matches(':')),
-            (_, Kind::Text) => text(column, name, said),
-            (Column::Moment, Kind::Word | Kind::Number) => {
+            (_, TokenKind::Param) => param(goal, column, name, said.trim_start_matches(':')),
+            (_, TokenKind::Text) => text(column, name, said),
+            (Column::Moment, TokenKind::Word | TokenKind::Number) => {
                 let is = match said.to_ascii_lowercase().as_str() {
                     "false" | "0" => false,
                     "true" | "1" => true,
@@ -269,7 +272,7 @@ impl Text<'_> {
     }
 
     /// `id AS repository_id` where the id is that of another table.
-    fn foreign_id(&self, index: usize) -> Option<At> {
+    fn foreign_id(&self, index: usize) -> Option<Diagnostic> {
         let (depth, token) = self.all.get(index)?;
         if *depth > 0 || !token.is(self.source, "id") || !self.is(index + 1, "as") {
             return None;
@@ -286,7 +289,7 @@ impl Text<'_> {
         let right = IDS.iter().find(|(_, own)| *own == table).map(|(name, _)| *name);
         let meant = right
             .map_or_else(String::new, |right| format!(": return it as {right}, with the subject that fits"));
-        Some(At::new(
+        Some(Diagnostic::new(
             token.start,
             format!("this id is one of {table}, and {name} is the id of a {what}{meant}"),
         ))
@@ -319,7 +322,7 @@ fn param(goal: &Goal, column: Column, name: &str, param: &str) -> Option<String>
 /// A parameter's value where it is a number of nothing.
 fn bare_number<'a>(goal: &'a Goal, param: &str) -> Option<&'a str> {
     let written = header::param(&goal.text, param)?;
-    let is_bare = matches!(goal.params.get(param)?, Value::Integer(1..)) && Unit::of(written).is_none();
+    let is_bare = matches!(goal.params.get(param)?, ParamValue::Integer(1..)) && Unit::of(written).is_none();
     is_bare.then_some(written)
 }
 
@@ -327,8 +330,8 @@ fn bare_number<'a>(goal: &'a Goal, param: &str) -> Option<&'a str> {
 fn kind_of<'a>(goal: &'a Goal, param: &str) -> Option<(&'a str, &'static str)> {
     let written = header::param(&goal.text, param)?;
     match (goal.params.get(param)?, Unit::of(written)) {
-        (Value::Fraction(_), _) => Some((written, "a percentage")),
-        (Value::Integer(_), Some(unit)) => Some((written, unit.words())),
+        (ParamValue::Fraction(_), _) => Some((written, "a percentage")),
+        (ParamValue::Integer(_), Some(unit)) => Some((written, unit.describe())),
         _ => None,
     }
 }

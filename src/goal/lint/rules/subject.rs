@@ -1,10 +1,10 @@
 //! Numbers that stand where the subject's id ought to: such a goal would find what does not exist.
 
-use super::Text;
+use super::QueryTokens;
 use crate::goal::Goal;
 use crate::goal::contract::subject_columns;
-use crate::goal::text::At;
-use crate::goal::token::Kind;
+use crate::goal::diagnostic::Diagnostic;
+use crate::goal::token::TokenKind;
 use crate::model::goal::SubjectKind;
 use crate::model::published::PUBLISHED;
 
@@ -13,9 +13,9 @@ const COUNTS: [&str; 4] = ["count", "sum", "avg", "total"];
 /// Columns of repositories that are numbers, and no ids.
 const AMOUNTS: [&str; 3] = ["bytes", "replica_count", "wanted"];
 
-impl Text<'_> {
+impl QueryTokens<'_> {
     /// A count, an amount or a constant as the subject's id, in a query of the fleet's own tables.
-    pub(super) fn no_subject(&self, goal: &Goal) -> Option<At> {
+    pub(super) fn no_subject(&self, goal: &Goal) -> Option<Diagnostic> {
         let example = match goal.subject {
             SubjectKind::Repository => "SELECT id AS repository_id FROM repositories WHERE …",
             SubjectKind::Replica => "SELECT repository_id, fileserver_id FROM replicas WHERE …",
@@ -24,7 +24,7 @@ impl Text<'_> {
         };
         let published = |index: usize| PUBLISHED.iter().any(|table| self.is(index, table));
         let reads = |index: usize| self.is_outside(index) && self.is(index, "from") && published(index + 1);
-        if !goal.asks_fleet() || !(0..self.all.len()).any(reads) {
+        if !goal.uses_fleet_database() || !(0..self.all.len()).any(reads) {
             return None;
         }
         let columns = subject_columns(goal.subject);
@@ -40,7 +40,7 @@ impl Text<'_> {
             // All replicas of one fileserver may well be meant.
             let is_constant = columns.len() == 1
                 && start + 1 == end
-                && self.token(start).is_some_and(|token| token.kind == Kind::Number);
+                && self.token(start).is_some_and(|token| token.kind == TokenKind::Number);
             if !is_constant && !self.is_amount(start, end) {
                 return None;
             }
@@ -50,11 +50,12 @@ impl Text<'_> {
                 "{column} is {written}, which names no {}: a goal returns one row for each exception; write {example}",
                 goal.subject
             );
-            Some(At::new(first.start, message))
+            Some(Diagnostic::new(first.start, message))
         })
     }
 
-    /// Whether all between two tokens is one column that is an amount, or one call that makes a number of many rows.
+    /// Whether all between two tokens is one column that is an amount, or one call that makes a
+    /// number of many rows.
     fn is_amount(&self, start: usize, end: usize) -> bool {
         let is_any = |words: &[&str], index: usize| words.iter().any(|word| self.is(index, word));
         let column = if self.is_symbol(start + 1, ".") { start + 2 } else { start };

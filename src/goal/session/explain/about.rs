@@ -76,7 +76,8 @@ fn column(message: &str) -> Option<About> {
     }
     let name =
         message.strip_prefix("no such column: ").or_else(|| between(message, "column ", " does not exist"));
-    // What SQLite says further is about a string in double quotes, which has a hint of its own here.
+    // What SQLite says further is about a string in double quotes, which has a hint of its own
+    // here.
     let name = name?.split(" - should this be").next()?;
     let (of, name) = parts(name);
     Some(About::Column { name, of })

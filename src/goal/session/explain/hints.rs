@@ -4,10 +4,10 @@ use super::about::About;
 use super::places::words_at;
 use super::{Known, Names, syntax};
 use crate::goal::Goal;
-use crate::goal::sql::Query;
-use crate::goal::text::did_you_mean;
+use crate::goal::sql::GoalQuery;
+use crate::goal::diagnostic::did_you_mean;
 use crate::goal::value::Unit;
-use crate::model::amount::listed as first_of;
+use crate::model::humanize::format_list as first_of;
 use crate::model::published::PUBLISHED;
 
 /// Tables whose columns are told where a name is like none of them, and columns of each.
@@ -38,9 +38,9 @@ const AFTER_A_TABLE: [&str; 18] = [
     "intersect",
 ];
 
-/// What would be right, with a `; ` before it; empty: nothing is known to be. `at`: where the mistake stands in the
-/// goal's file.
-pub fn hint(goal: &Goal, query: &Query, about: &About, at: Option<usize>, names: &Names) -> String {
+/// What would be right, with a `; ` before it; empty: nothing is known to be. `at`: where the
+/// mistake stands in the goal's file.
+pub fn hint(goal: &Goal, query: &GoalQuery, about: &About, at: Option<usize>, names: &Names) -> String {
     let known = &names.columns;
     match about {
         About::Column { name, of } => column(goal, query, name, of.as_deref(), at, known),
@@ -75,7 +75,7 @@ fn is_aggregate(name: &str) -> bool {
 
 fn column(
     goal: &Goal,
-    query: &Query,
+    query: &GoalQuery,
     name: &str,
     of: Option<&str>,
     at: Option<usize>,
@@ -84,7 +84,7 @@ fn column(
     if !query.words.iter().any(|word| word == "from") {
         return "; the query has no FROM: say which table it reads".to_owned();
     }
-    let published = |table: &str| !goal.asks_fleet() || PUBLISHED.contains(&table);
+    let published = |table: &str| !goal.uses_fleet_database() || PUBLISHED.contains(&table);
     let near = did_you_mean(name, columns_of(known, &query.words, published));
     if let Some(param) = goal.params.keys().find(|param| param.eq_ignore_ascii_case(name)) {
         // Where the query has the parameter, this is the column that it was named after.
@@ -128,7 +128,7 @@ fn double_quotes(name: &str) -> String {
 }
 
 /// Another table of the query that has a column of this very name: `r.capacity` for `f.capacity`.
-fn elsewhere(query: &Query, name: &str, known: &[Known]) -> String {
+fn elsewhere(query: &GoalQuery, name: &str, known: &[Known]) -> String {
     let tables = tables_of(query, known);
     let has =
         |table: &&&str| known.iter().any(|(of, column)| of == **table && column.eq_ignore_ascii_case(name));
@@ -163,7 +163,7 @@ fn tables<'a>(goal: &Goal, known: &'a [Known]) -> Vec<&'a str> {
     let mut all: Vec<&str> = known.iter().map(|(table, _)| table.as_str()).collect();
     all.sort_unstable();
     all.dedup();
-    if goal.asks_fleet() {
+    if goal.uses_fleet_database() {
         all.retain(|table| PUBLISHED.contains(table));
     }
     all
@@ -172,7 +172,7 @@ fn tables<'a>(goal: &Goal, known: &'a [Known]) -> Vec<&'a str> {
 /// All of them in words.
 fn all_tables(goal: &Goal, known: &[Known]) -> String {
     let all = tables(goal, known);
-    let page = if goal.asks_fleet() { "; docs/reference/tables.md says what each holds" } else { "" };
+    let page = if goal.uses_fleet_database() { "; docs/reference/tables.md says what each holds" } else { "" };
     if all.is_empty() {
         return page.to_owned();
     }
@@ -180,14 +180,14 @@ fn all_tables(goal: &Goal, known: &[Known]) -> String {
 }
 
 /// A name before a point that is no table of the query.
-fn alias(query: &Query, name: &str, known: &[Known]) -> String {
+fn alias(query: &GoalQuery, name: &str, known: &[Known]) -> String {
     let tables = tables_of(query, known);
     let near = did_you_mean(name, tables.iter().copied());
     let named = if tables.is_empty() { String::new() } else { format!(" (it reads {})", tables.join(", ")) };
     format!("; no table of the query is called {name}{named}{near}")
 }
 
-fn ambiguous(query: &Query, name: &str, known: &[Known]) -> String {
+fn ambiguous(query: &GoalQuery, name: &str, known: &[Known]) -> String {
     let mut tables = tables_of(query, known);
     tables.retain(|table| known.iter().any(|(of, column)| of == table && column.eq_ignore_ascii_case(name)));
     let all: Vec<_> = tables.iter().flat_map(|table| called(&query.text, table)).collect();
@@ -219,9 +219,9 @@ fn token_hint(token: &str) -> String {
     }
 }
 
-/// The columns that there are, where none is like the name: those of the table that the name was sought in, if it
-/// says so, else of the first tables of the query.
-fn listed(goal: &Goal, query: &Query, qualifier: Option<&str>, known: &[Known]) -> String {
+/// The columns that there are, where none is like the name: those of the table that the name was
+/// sought in, if it says so, else of the first tables of the query.
+fn listed(goal: &Goal, query: &GoalQuery, qualifier: Option<&str>, known: &[Known]) -> String {
     let mut tables = tables_of(query, known);
     if let Some(qualifier) = qualifier {
         let meant = |table: &&str| *table == qualifier || is_called(&query.text, table, qualifier);
@@ -236,14 +236,14 @@ fn listed(goal: &Goal, query: &Query, qualifier: Option<&str>, known: &[Known]) 
         text.extend(["; columns of ", table, ": ", &first_of(&columns, COLUMNS)]);
     }
     // The page is about the fleet's own tables.
-    if goal.asks_fleet() {
+    if goal.uses_fleet_database() {
         text.push_str("; all are in docs/reference/columns.md");
     }
     text
 }
 
 /// The tables that a query names.
-fn tables_of<'a>(query: &Query, known: &'a [Known]) -> Vec<&'a str> {
+fn tables_of<'a>(query: &GoalQuery, known: &'a [Known]) -> Vec<&'a str> {
     let mut tables: Vec<&str> = known.iter().map(|(table, _)| table.as_str()).collect();
     tables.sort_unstable();
     tables.dedup();

@@ -2,7 +2,8 @@
 
 use super::about::About;
 
-/// The place of what an error is about; none: it stands nowhere, or cannot be told from others like it.
+/// The place of what an error is about; none: it stands nowhere, or cannot be told from others like
+/// it.
 pub fn of(text: &str, about: &About) -> Option<usize> {
     match about {
         About::Column { name, of } => {
@@ -76,7 +77,8 @@ pub fn words_at<'a>(text: &'a str, word: &'a str) -> impl Iterator<Item = usize>
     found.into_iter()
 }
 
-/// The text with blanks in the place of comments and strings, of the same length: a name in them is no name.
+/// The text with blanks in the place of comments and strings, of the same length: a name in them is
+/// no name.
 fn code(text: &str) -> String {
     let mut kept = String::with_capacity(text.len());
     let mut rest = text;

@@ -6,7 +6,8 @@ use crate::goal::value::Unit;
 /// What to write in the place of `{name}`.
 pub const PARAMETER: &str = "; a parameter is declared with `-- param: name = …` and written :name";
 
-/// Comparisons as they are said or mistyped, and as SQL has them; of two that begin alike the longer one comes first.
+/// Comparisons as they are said or mistyped, and as SQL has them; of two that begin alike the
+/// longer one comes first.
 const COMPARISONS: [(&str, &str); 24] = [
     ("=>", ">="),
     ("=<", "<="),
@@ -43,7 +44,8 @@ const JOINTS: [&str; 18] = [
     "else", "from", "where", "on", "null",
 ];
 
-/// What would be right, with a `; ` before it; empty: nothing is known to be. `at`: where the word stands in the file.
+/// What would be right, with a `; ` before it; empty: nothing is known to be. `at`: where the word
+/// stands in the file.
 pub fn hint(text: &str, word: &str, at: Option<usize>) -> String {
     if word.eq_ignore_ascii_case("ilike") {
         return "; SQLite has no ILIKE: write lower(x) LIKE 'text'".to_owned();
@@ -68,7 +70,8 @@ pub fn hint(text: &str, word: &str, at: Option<usize>) -> String {
     if let Some(meant) = at.and_then(|at| comparison(text, at).or_else(|| grouped(text, at, previous))) {
         return meant;
     }
-    // A misspelt keyword is taken for the name that a column or table is given: the word after it is the wrong one.
+    // A misspelt keyword is taken for the name that a column or table is given: the word after it
+    // is the wrong one.
     let (_, earlier) = last_word(rest);
     let misspelt = [word, previous, earlier].into_iter().find_map(misspelt);
     misspelt
@@ -119,7 +122,8 @@ fn comparison(text: &str, at: usize) -> Option<String> {
     })
 }
 
-/// `1,073,741,824`: a number whose thousands are set apart. `at`: where its first comma stands, behind `first`.
+/// `1,073,741,824`: a number whose thousands are set apart. `at`: where its first comma stands,
+/// behind `first`.
 fn grouped(text: &str, at: usize, first: &str) -> Option<String> {
     let after = text.get(at..)?.strip_prefix(',')?;
     let end = after.find(|c: char| !c.is_ascii_digit() && c != ',').unwrap_or(after.len());
@@ -138,8 +142,8 @@ fn open_case(before: &str) -> Option<String> {
     (count("case") > count("end")).then(|| "; is the END of the CASE missing?".to_owned())
 }
 
-/// Two names side by side in a list of columns: the second is taken for what the first is called, and the third is wrong.
-/// A text behind the name that a column is given is wrong at once.
+/// Two names side by side in a list of columns: the second is taken for what the first is called,
+/// and the third is wrong. A text behind the name that a column is given is wrong at once.
 fn comma(before: &str, [earlier, previous, word]: [&str; 3]) -> Option<String> {
     let words = || before.split(|c: char| !is_part(c)).rev();
     let clause = words().find(|one| ["select", "from"].iter().any(|word| one.eq_ignore_ascii_case(word)))?;
@@ -165,7 +169,8 @@ fn is_number(word: &str) -> bool {
     !word.is_empty() && word.bytes().all(|byte| byte.is_ascii_digit())
 }
 
-/// What stands before the last word of a text, and the word; empty where something else stands there.
+/// What stands before the last word of a text, and the word; empty where something else stands
+/// there.
 fn last_word(text: &str) -> (&str, &str) {
     let text = text.trim_end();
     let start = text

@@ -1,16 +1,16 @@
 use super::*;
-use crate::goal::Engine;
+use crate::goal::SqlEngine;
 use std::path::Path;
 
 fn from_sqlite(message: &str) -> Said {
     let code = sqlstate::of_sqlite(message, 1).to_owned();
-    Said { engine: Engine::Sqlite, message: message.to_owned(), code, offset: None, hint: None }
+    Said { engine: SqlEngine::Sqlite, message: message.to_owned(), code, offset: None, hint: None }
 }
 
 fn said(header: &str, from: &str, message: &str) -> String {
     let head = format!("-- goal: x\n-- summary: X.\n-- subject: repository\n{header}--\n");
     let text = format!("{head}SELECT 1 AS repository_id FROM {from} WHERE zorkmid > 3\n");
-    let goal = Goal::parse(Path::new("goals/x.sql"), &text, Engine::Sqlite).unwrap();
+    let goal = Goal::parse(Path::new("goals/x.sql"), &text, SqlEngine::Sqlite).unwrap();
     let known = [("racks", "id"), ("racks", "name"), ("fileservers", "rack_id"), ("fileservers", "url")];
     let mut known: Vec<Known> = known.map(|(table, name)| (table.to_owned(), name.to_owned())).into();
     known.extend((0..99).map(|n| ("wide".to_owned(), format!("c{n}"))));
@@ -56,7 +56,7 @@ fn a_column_like_no_other_is_told_with_those_of_its_table() {
 /// What is said of a query of one's own, with its place.
 fn of(query: &str, message: &str) -> String {
     let text = format!("-- goal: x\n-- summary: X.\n-- subject: repository\n--\n{query}\n");
-    let goal = Goal::parse(Path::new("x.sql"), &text, Engine::Sqlite).unwrap();
+    let goal = Goal::parse(Path::new("x.sql"), &text, SqlEngine::Sqlite).unwrap();
     let known = [("racks", "id"), ("racks", "name"), ("fileservers", "id"), ("parts", "id")];
     let columns = known.map(|(table, name)| (table.to_owned(), name.to_owned())).into();
     let names = Names { columns, functions: ["substr", "max", "length"].map(str::to_owned).into() };
@@ -115,7 +115,7 @@ fn a_name_that_several_tables_have_is_told_with_what_the_query_calls_them() {
 #[test]
 fn a_variant_for_postgres_is_told_that_it_is_not_used_on_sqlite() {
     let text = "-- goal: x\n-- summary: X.\n-- subject: key\n--\nSELECT pg_size_pretty(1) AS key\n";
-    let goal = Goal::parse(Path::new("x.postgres.sql"), text, Engine::Sqlite).unwrap();
+    let goal = Goal::parse(Path::new("x.postgres.sql"), text, SqlEngine::Sqlite).unwrap();
     let said = from_sqlite("no such function: pg_size_pretty");
     let names = Names { columns: Vec::new(), functions: vec!["substr".to_owned()] };
     let said = problem(&goal, &goal.query, &said, &names).message;

@@ -1,75 +1,79 @@
-//! Sessions that one evaluation leaves to the next: a new process of the server costs more than most goals do.
+//! Pool of sessions reused between evaluations. Starting a server backend costs more than most
+//! goals.
 //!
-//! Only one whose evaluation went well, and reset as the server does it for poolers: nothing that a goal set or locked is
-//! there for the next. Decision 0032.
+//! A session is reused only after a successful evaluation, and is reset as connection poolers do,
+//! so that no settings or locks carry over. See decision 0032.
 
-use super::super::Problem;
-use super::{Door, Trace, begin, close, open};
+use super::super::GoalError;
+use super::{PgConnector, BackendHandle, begin, close, open};
 use crate::model::Millis;
 use sqlx::PgConnection;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-/// None is taken again that is older: a name may lead to another server by now, or the role be gone.
-const LIFE: Duration = Duration::from_mins(1);
-/// One that does not answer within this is given up, and the evaluation has a new one.
-const ANSWER: Duration = Duration::from_secs(1);
-/// The server ends one that nobody came for.
-const REST: &str = "/* goal.rest */ SET idle_session_timeout = '70s'";
+/// Maximum age for reuse. The host name may resolve to another server by then, or the role may be
+/// gone.
+const MAX_AGE: Duration = Duration::from_mins(1);
+/// Timeout for reusing or resetting a session. On expiry the session is discarded.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
+/// Makes the server close sessions that are never reused.
+const SET_IDLE_TIMEOUT: &str = "/* goal.rest */ SET idle_session_timeout = '70s'";
 
-/// An evaluation's connection.
-pub struct Session {
+/// The connection of one evaluation.
+pub struct PooledSession {
     pub connection: PgConnection,
-    /// Where the database was when it was opened.
-    place: Option<(String, u16)>,
+    /// Database address at the time of connecting.
+    address: Option<(String, u16)>,
     opened: Instant,
 }
 
-/// Those that wait, with what the server calls them: no more than were ever used at once. Clones share them.
+/// Idle sessions with their backend IDs. The pool never exceeds peak concurrency. Clones share it.
 #[derive(Clone, Default)]
-pub struct Idle(Arc<Mutex<Vec<Waiting>>>);
+pub struct SessionPool(Arc<Mutex<Vec<IdleSession>>>);
 
-type Waiting = (Session, (i32, String));
+type IdleSession = (PooledSession, (i32, String));
 
-impl Idle {
-    fn waiting(&self) -> MutexGuard<'_, Vec<Waiting>> {
+impl SessionPool {
+    fn sessions(&self) -> MutexGuard<'_, Vec<IdleSession>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// The one that was used last.
-    fn take(&self, place: Option<&(String, u16)>) -> Option<Waiting> {
-        let mut waiting = self.waiting();
-        waiting.retain(|(one, _)| one.place.as_ref() == place && one.opened.elapsed() < LIFE);
-        waiting.pop()
+    /// Takes the most recently used session that is still valid.
+    fn take(&self, address: Option<&(String, u16)>) -> Option<IdleSession> {
+        let mut sessions = self.sessions();
+        sessions.retain(|(session, _)| session.address.as_ref() == address && session.opened.elapsed() < MAX_AGE);
+        sessions.pop()
     }
 }
 
-/// A session whose transaction has begun: one that was left, or a new one.
-pub async fn take(door: &Door, timeout: Millis, trace: &Trace) -> Result<Session, Problem> {
-    let place = door.place();
-    if let Some((mut session, name)) = door.idle.as_ref().and_then(|idle| idle.take(place.as_ref())) {
-        let begun = tokio::time::timeout(ANSWER, begin(&mut session.connection, door.fleet, timeout)).await;
+/// Returns a pooled or new session with an open transaction.
+pub async fn take(connector: &PgConnector, timeout: Millis, backend: &BackendHandle) -> Result<PooledSession, GoalError> {
+    let address = connector.address();
+    if let Some((mut session, backend_id)) = connector.idle.as_ref().and_then(|idle| idle.take(address.as_ref())) {
+        let begun = tokio::time::timeout(RESPONSE_TIMEOUT, begin(&mut session.connection, connector.is_fleet, timeout)).await;
         if matches!(begun, Ok(Ok(()))) {
-            trace.set(name);
+            backend.set(backend_id);
             return Ok(session);
         }
     }
-    Ok(Session { connection: open(door, timeout, trace).await?, place, opened: Instant::now() })
+    Ok(PooledSession { connection: open(connector, timeout, backend).await?, address, opened: Instant::now() })
 }
 
-/// Leaves it to the next evaluation, or closes it.
-pub async fn leave(door: &Door, mut session: Session, trace: &Trace) {
-    let Some(idle) = &door.idle else { return close(session.connection).await };
-    let reset = tokio::time::timeout(ANSWER, reset(&mut session.connection)).await;
-    // Taken from the trace: nobody may end it for this evaluation's sake once another has it.
-    if let (Ok(Ok(())), Some(name)) = (reset, trace.take()) {
-        idle.waiting().push((session, name));
+/// Returns a session to the pool, or closes it.
+pub async fn release(connector: &PgConnector, mut session: PooledSession, backend: &BackendHandle) {
+    let Some(idle) = &connector.idle else { return close(session.connection).await };
+    let reset = tokio::time::timeout(RESPONSE_TIMEOUT, reset(&mut session.connection)).await;
+    // Clear the handle, so that this evaluation cannot terminate a session that another one is
+    // using.
+    if let (Ok(Ok(())), Some(backend_id)) = (reset, backend.take()) {
+        idle.sessions().push((session, backend_id));
     }
 }
 
 async fn reset(connection: &mut PgConnection) -> Result<(), sqlx::Error> {
-    // Each by itself: the server would make one transaction of them, and DISCARD ALL runs in none.
-    for text in ["/* goal.rollback */ ROLLBACK", "/* goal.reset */ DISCARD ALL", REST] {
+    // Run separately: the server would combine them into one transaction, in which `DISCARD ALL` is
+    // not allowed.
+    for text in ["/* goal.rollback */ ROLLBACK", "/* goal.reset */ DISCARD ALL", SET_IDLE_TIMEOUT] {
         sqlx::raw_sql(text).execute(&mut *connection).await?;
     }
     Ok(())

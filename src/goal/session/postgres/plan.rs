@@ -1,95 +1,95 @@
-//! A plan on PostgreSQL: its text and cost as they are, and a second one in which reading a table whole is the last
-//! resort, for what the first would do on a larger fleet.
+//! Query plans on PostgreSQL: the actual plan and cost, plus a plan with sequential scans disabled
+//! that predicts behaviour on a larger fleet.
 
-use super::{Door, Failed, Trace, arguments, bindings, close, explained, open, run_time, sample, steer};
+use super::{PgConnector, SessionError, BackendHandle, arguments, bindings, close, explain_error, open, dynamic_sql, dummy_subject, tune_planner};
 use crate::goal::Goal;
-use crate::goal::session::plan::{LARGE, MANY, Plan, population, recheck, scans};
-use crate::goal::session::{CHECK_TIMEOUT, Problem};
-use crate::goal::value::Value;
+use crate::goal::session::plan::{LARGE_TABLES, LARGE_ROW_COUNT, QueryPlan, population, recheck, scans};
+use crate::goal::session::{CHECK_TIMEOUT, GoalError};
+use crate::goal::value::ParamValue;
 use serde_json::Value as Json;
 use sqlx::PgConnection;
 
-/// Where a table has a few pages, reading all of it once is as cheap as looking up one subject twice. With this each
-/// row costs more than any page, as it comes to in a large fleet.
-const DEAR_ROWS: &str =
+/// Makes each row cost more than any page, as in a large fleet. Otherwise scanning a table of a few
+/// pages is as cheap as two index lookups.
+const SET_HIGH_TUPLE_COST: &str =
     "/* goal.dear */ SET LOCAL cpu_tuple_cost = 100; SET LOCAL cpu_index_tuple_cost = 100";
 
-pub async fn plan(door: &Door, goal: &Goal, trace: &Trace) -> Result<Plan, Problem> {
-    let mut connection = open(door, CHECK_TIMEOUT, trace).await?;
+pub async fn plan(connector: &PgConnector, goal: &Goal, backend: &BackendHandle) -> Result<QueryPlan, GoalError> {
+    let mut connection = open(connector, CHECK_TIMEOUT, backend).await?;
     match read(&mut connection, goal).await {
         Ok(plan) => {
             close(connection).await;
             Ok(plan)
         }
-        Err(failed) => Err(explained(connection, goal, &goal.query, failed, CHECK_TIMEOUT).await),
+        Err(failed) => Err(explain_error(connection, goal, &goal.query, failed, CHECK_TIMEOUT).await),
     }
 }
 
-async fn read(connection: &mut PgConnection, goal: &Goal) -> Result<Plan, Failed> {
-    steer(connection, goal).await?;
-    let bound = bindings(goal, &goal.query, 0, Some(&sample(goal)))?;
+async fn read(connection: &mut PgConnection, goal: &Goal) -> Result<QueryPlan, SessionError> {
+    tune_planner(connection, goal).await?;
+    let values = bindings(goal, &goal.query, 0, Some(&dummy_subject(goal)))?;
     let head = "EXPLAIN ";
-    let text = run_time(format!("{head}{}", goal.query.text));
-    let lines = sqlx::query_scalar_with(text, arguments(&bound)?).persistent(false);
+    let text = dynamic_sql(format!("{head}{}", goal.query.text));
+    let lines = sqlx::query_scalar_with(text, arguments(&values)?).persistent(false);
     let lines: Vec<String> =
-        lines.fetch_all(&mut *connection).await.map_err(|error| Failed::Sql(error, Some(head.len())))?;
-    let real = tree(connection, &goal.query.text, &bound).await?;
-    let cost = real["Total Cost"].as_f64();
-    if !goal.asks_fleet() {
-        return Ok(Plan { lines, cost, ..Plan::default() });
+        lines.fetch_all(&mut *connection).await.map_err(|error| SessionError::Sql(error, Some(head.len())))?;
+    let actual = explain_json(connection, &goal.query.text, &values).await?;
+    let cost = actual["Total Cost"].as_f64();
+    if !goal.uses_fleet_database() {
+        return Ok(QueryPlan { lines, cost, ..QueryPlan::default() });
     }
     sqlx::query("/* goal.grown */ SET LOCAL enable_seqscan = off").execute(&mut *connection).await?;
-    let grown = tree(connection, &goal.query.text, &bound).await?;
+    let grown = explain_json(connection, &goal.query.text, &values).await?;
     let text =
         "/* goal.partial */ SELECT c.relname::text FROM pg_index i JOIN pg_class c ON c.oid = i.indexrelid
                  WHERE i.indpred IS NOT NULL";
     let partial: Vec<String> = sqlx::query_scalar(text).fetch_all(&mut *connection).await?;
     let mut tables = Vec::new();
-    whole(&grown, &partial, &mut tables);
-    tables.retain(|table| LARGE.contains(&table.as_str()));
+    collect_full_scans(&grown, &partial, &mut tables);
+    tables.retain(|table| LARGE_TABLES.contains(&table.as_str()));
     let text = "/* goal.counters */ SELECT name, value FROM counters";
     let counters: Vec<(String, i64)> = sqlx::query_as(text).fetch_all(&mut *connection).await?;
-    let mut now = Vec::new();
-    whole(&real, &partial, &mut now);
-    let many = |table: &String| counters.iter().any(|(name, rows)| name == table && *rows >= MANY);
-    tables.extend(now.into_iter().filter(many));
+    let mut current_scans = Vec::new();
+    collect_full_scans(&actual, &partial, &mut current_scans);
+    let is_large = |table: &String| counters.iter().any(|(name, rows)| name == table && *rows >= LARGE_ROW_COUNT);
+    tables.extend(current_scans.into_iter().filter(is_large));
     let mut by_population = Vec::new();
     if let Some(query) = population(goal) {
-        let bound = bindings(goal, query, 0, Some(&sample(goal)))?;
-        whole(&tree(connection, &query.text, &bound).await?, &partial, &mut by_population);
-        by_population.retain(|table| LARGE.contains(&table.as_str()));
+        let values = bindings(goal, query, 0, Some(&dummy_subject(goal)))?;
+        collect_full_scans(&explain_json(connection, &query.text, &values).await?, &partial, &mut by_population);
+        by_population.retain(|table| LARGE_TABLES.contains(&table.as_str()));
     }
     let mut by_recheck = Vec::new();
-    if let Some((text, bound)) = recheck(goal)? {
-        sqlx::raw_sql(DEAR_ROWS).execute(&mut *connection).await?;
-        whole(&tree(connection, &text, &bound).await?, &partial, &mut by_recheck);
-        by_recheck.retain(|table| LARGE.contains(&table.as_str()));
+    if let Some((text, values)) = recheck(goal)? {
+        sqlx::raw_sql(SET_HIGH_TUPLE_COST).execute(&mut *connection).await?;
+        collect_full_scans(&explain_json(connection, &text, &values).await?, &partial, &mut by_recheck);
+        by_recheck.retain(|table| LARGE_TABLES.contains(&table.as_str()));
     }
     let population_scans = scans(by_population, &counters);
     let recheck_scans = scans(by_recheck, &counters);
-    Ok(Plan { lines, cost, scans: scans(tables, &counters), population_scans, recheck_scans })
+    Ok(QueryPlan { lines, cost, scans: scans(tables, &counters), population_scans, recheck_scans })
 }
 
-async fn tree(connection: &mut PgConnection, query: &str, bound: &[Value]) -> Result<Json, Failed> {
-    let text = run_time(format!("EXPLAIN (FORMAT JSON) {query}"));
-    let asked = sqlx::query_scalar_with(text, arguments(bound)?).persistent(false);
-    let mut answer: Json = asked.fetch_one(connection).await?;
-    Ok(answer[0]["Plan"].take())
+async fn explain_json(connection: &mut PgConnection, query: &str, values: &[ParamValue]) -> Result<Json, SessionError> {
+    let text = dynamic_sql(format!("EXPLAIN (FORMAT JSON) {query}"));
+    let statement = sqlx::query_scalar_with(text, arguments(values)?).persistent(false);
+    let mut output: Json = statement.fetch_one(connection).await?;
+    Ok(output[0]["Plan"].take())
 }
 
-/// Tables that a plan reads whole: one after the other, or along an index that holds all of them.
-fn whole(node: &Json, partial: &[String], tables: &mut Vec<String>) {
+/// Collects the tables that a plan scans in full, either sequentially or through a complete index.
+fn collect_full_scans(node: &Json, partial: &[String], tables: &mut Vec<String>) {
     let text = |key: &str| node[key].as_str().unwrap_or_default();
-    let all_of_it = |node: &Json| {
+    let scans_whole_index = |node: &Json| {
         node["Index Cond"].is_null() && !partial.iter().any(|index| node["Index Name"] == index.as_str())
     };
     let read = match text("Node Type") {
         "Seq Scan" | "Sample Scan" => true,
-        "Index Scan" | "Index Only Scan" => all_of_it(node),
-        // Its rows are those that the index below it names.
+        "Index Scan" | "Index Only Scan" => scans_whole_index(node),
+        // Its rows come from the index scan below it.
         "Bitmap Heap Scan" => {
             let below = &node["Plans"][0];
-            below["Node Type"] == "Bitmap Index Scan" && all_of_it(below)
+            below["Node Type"] == "Bitmap Index Scan" && scans_whole_index(below)
         }
         _ => false,
     };
@@ -97,6 +97,6 @@ fn whole(node: &Json, partial: &[String], tables: &mut Vec<String>) {
         tables.push(text("Relation Name").to_owned());
     }
     for child in node["Plans"].as_array().into_iter().flatten() {
-        whole(child, partial, tables);
+        collect_full_scans(child, partial, tables);
     }
 }

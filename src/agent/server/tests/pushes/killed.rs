@@ -1,285 +1,286 @@
-//! An agent that is killed between any two steps of a push leaves a repository that its next start puts right; one that
-//! is killed while it packs leaves a whole one.
+//! Crash tests. An agent killed between any two steps of a push recovers at its next start, and one
+//! killed during a repack leaves an intact replica.
 //!
-//! The agent that dies is this test program again, started as a process of its own.
+//! The agent under test is this test binary, run as a child process.
 
 use super::*;
-use crate::model::wire::{RepackAnswer, VerifyAnswer};
+use crate::model::wire::{RepackResponse, VerifyResponse};
 use std::process::Child;
 
 const ROOT: &str = "TRUED_TEST_AGENT_ROOT";
 
-/// Not a test by itself: the agent of the others.
+/// Entry point of the child agent used by the other tests.
 #[tokio::test]
-#[ignore = "the agent that the tests of this file start and kill"]
+#[ignore = "child agent that the other tests in this file start and kill"]
 async fn agent_to_be_killed() {
     let Some(root) = std::env::var_os(ROOT).map(PathBuf::from) else { return };
     let never = CancellationToken::new();
-    let told = root.join("address");
-    run(options(&root), never, |address| std::fs::write(told, address.to_string()).unwrap()).await.unwrap();
+    let address_file = root.join("address");
+    run(options(&root), never, |address| std::fs::write(address_file, address.to_string()).unwrap()).await.unwrap();
 }
 
-/// A process that ends itself when it comes to a point.
-struct Doomed {
+/// A child agent that exits at a failpoint.
+struct ChildAgent {
     child: Child,
     url: String,
 }
 
-impl Doomed {
-    async fn start(world: &World, point: &str) -> Self {
-        let points = world.root.path().join("points");
+impl ChildAgent {
+    async fn start(fixture: &PushFixture, point: &str) -> Self {
+        let points = fixture.root.path().join("points");
         std::fs::write(&points, point).unwrap();
-        let told = world.root.path().join("address");
-        let _ = std::fs::remove_file(&told);
-        Self::run(Command::new(std::env::current_exe().unwrap()), world, &points, &told).await
+        let address_file = fixture.root.path().join("address");
+        let _ = std::fs::remove_file(&address_file);
+        Self::run(Command::new(std::env::current_exe().unwrap()), fixture, &points, &address_file).await
     }
 
-    /// Starts the agent by this program, which may watch it.
-    async fn run(mut program: Command, world: &World, points: &Path, told: &Path) -> Self {
+    /// Starts the agent through the given command, which may trace it.
+    async fn run(mut program: Command, fixture: &PushFixture, points: &Path, address_file: &Path) -> Self {
         let child = program
             .args(["--ignored", "--exact", "agent::server::tests::pushes::killed::agent_to_be_killed"])
-            .env(ROOT, world.root.path())
+            .env(ROOT, fixture.root.path())
             .env("TRUED_TEST_POINTS", points)
             .stdout(Stdio::null())
             .spawn()
             .unwrap();
         let address =
-            until(async || std::fs::read_to_string(told).ok().filter(|text| !text.is_empty())).await;
+            wait_for(async || std::fs::read_to_string(address_file).ok().filter(|text| !text.is_empty())).await;
         Self { child, url: format!("http://{address}") }
     }
 
-    /// Waits for its end, which comes at that point.
-    async fn died(&mut self, point: &str) {
-        let ended = until(|| {
-            let ended = self.child.try_wait().unwrap();
-            async move { ended }
+    /// Waits for the process to exit at the failpoint.
+    async fn wait_for_crash(&mut self, point: &str) {
+        let status = wait_for(|| {
+            let status = self.child.try_wait().unwrap();
+            async move { status }
         });
-        assert!(!ended.await.success(), "{point} was reached");
+        assert!(!status.await.success(), "the agent should have crashed at {point}");
     }
 }
 
-impl Drop for Doomed {
+impl Drop for ChildAgent {
     fn drop(&mut self) {
         let _ = self.child.kill();
         let _ = self.child.wait();
     }
 }
 
-/// Pushes through an agent that dies at this point; the world with a new agent, and what was to be pushed.
-async fn killed_at(point: &str) -> (World, Vec<Change>, Listing) {
-    let mut world = World::new().await;
-    let first = world.tip();
-    world
+/// Pushes through an agent that crashes at `point`. Returns the fixture with a new agent, the
+/// commands and the refs before the push.
+async fn killed_at(point: &str) -> (PushFixture, Vec<Change>, RefListing) {
+    let mut fixture = PushFixture::new().await;
+    let first = fixture.tip();
+    fixture
         .push(
             1,
             &[change("refs/heads/a", None, Some(&first)), change("refs/heads/b", None, Some(&first))],
             Vec::new(),
         )
         .await;
-    let before = world.listing().await;
-    let second = world.commit("second");
+    let before = fixture.listing().await;
+    let second = fixture.commit("second");
     let commands = vec![
         change("refs/heads/main", Some(&first), Some(&second)),
         change("refs/heads/a", Some(&first), None),
-        // In a transaction of its own, after the first.
+        // This runs in a second transaction.
         change("refs/heads/a/b", None, Some(&second)),
         change("refs/heads/b", Some(&first), Some(&second)),
     ];
-    world.agent.stop.cancel();
-    (&mut world.agent.ended).await.unwrap().unwrap();
-    let mut doomed = Doomed::start(&world, point).await;
-    world.agent.url.clone_from(&doomed.url);
-    let (ingest, _) = world.ready(&commands, world.pack(&second, &first, &[])).await;
+    fixture.agent.stop.cancel();
+    (&mut fixture.agent.task).await.unwrap().unwrap();
+    let mut child_agent = ChildAgent::start(&fixture, point).await;
+    fixture.agent.url.clone_from(&child_agent.url);
+    let (ingest, _) = fixture.ready(&commands, fixture.pack(&second, &first, &[])).await;
     let prepare = PrepareRequest { base_version: 2, commands: commands.clone() };
-    let asks =
+    let requests =
         [("prepare", serde_json::to_vec(&prepare).unwrap()), ("finish", br#"{"commit":true}"#.to_vec())];
-    for (what, body) in asks {
-        let grant = pusher(Some(2));
+    for (step, body) in requests {
+        let grant = push_grant(Some(2));
         let sent = reqwest::Client::new()
-            .post(format!("{}/v1/repositories/{ID}/pushes/{ingest}/{what}", doomed.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.part)))
+            .post(format!("{}/v1/repositories/{ID}/pushes/{ingest}/{step}", child_agent.url))
+            .header(GRANT_HEADER, grant.sign(&key(&grant.component)))
             .body(body);
         if sent.send().await.is_err() {
             break;
         }
     }
-    doomed.died(point).await;
-    world.agent = start(options(world.root.path())).await;
-    (world, commands, before)
+    child_agent.wait_for_crash(point).await;
+    fixture.agent = start(options(fixture.root.path())).await;
+    (fixture, commands, before)
 }
 
-async fn is_put_right(point: &str, stands: bool) {
-    let (world, commands, before) = killed_at(point).await;
-    let mut then = before.clone();
-    then.apply(&commands);
-    let told = world.fence(3, 2).await.unwrap();
-    let found = world.listing().await;
-    assert_eq!(found, if stands { then.clone() } else { before }, "{point}");
+async fn assert_recovers(point: &str, committed: bool) {
+    let (fixture, commands, before) = killed_at(point).await;
+    let mut expected = before.clone();
+    expected.apply(&commands);
+    let fenced = fixture.fence(3, 2).await.unwrap();
+    let found = fixture.listing().await;
+    assert_eq!(found, if committed { expected.clone() } else { before }, "{point}");
     assert_eq!(
-        (told.checksum, told.journal_version),
-        (world.sum(&found), if stands { 3 } else { 2 }),
+        (fenced.checksum, fenced.journal_version),
+        (fixture.checksum_of(&found), if committed { 3 } else { 2 }),
         "{point}"
     );
-    world.assert_tidy();
-    world.assert_whole();
-    let seen: VerifyAnswer = done(&world, Action::Verify, "verify").await;
-    assert_eq!(seen.problem, None, "{point}");
+    fixture.assert_no_leftovers();
+    fixture.assert_fsck_passes();
+    let verified: VerifyResponse = run_operation(&fixture, Action::Verify, "verify").await;
+    assert_eq!(verified.problem, None, "{point}");
     let again: Vec<Change> =
-        if stands { vec![change("refs/heads/c", None, Some(&world.tip()))] } else { commands };
-    let pack = world.pack(&world.tip(), "", &[]);
-    world.push(4, &again, pack).await;
-    world.agent.stop().await;
+        if committed { vec![change("refs/heads/c", None, Some(&fixture.tip()))] } else { commands };
+    let pack = fixture.pack(&fixture.tip(), "", &[]);
+    fixture.push(4, &again, pack).await;
+    fixture.agent.stop().await;
 }
 
 #[tokio::test]
-async fn killed_before_the_commit_nothing_was_pushed() {
+async fn crash_before_commit_aborts_push() {
     for point in ["packs.coming", "push.moved-in", "push.prepared", "push.committing"] {
-        is_put_right(point, false).await;
+        assert_recovers(point, false).await;
     }
 }
 
 #[tokio::test]
-async fn killed_amid_the_commit_or_after_it_the_push_stands() {
+async fn crash_during_or_after_commit_keeps_push() {
     for point in ["push.between", "push.committed", "push.synced", "push.journalled"] {
-        is_put_right(point, true).await;
+        assert_recovers(point, true).await;
     }
 }
 
 #[tokio::test]
-async fn killed_while_packs_come_or_go_a_copy_is_whole_and_the_next_packing_clears_up() {
+async fn crash_during_repack_leaves_replica_intact() {
     for point in ["packs.coming", "packs.going"] {
-        let mut world = World::new().await;
-        let first = world.tip();
-        let second = world.commit("second");
+        let mut fixture = PushFixture::new().await;
+        let first = fixture.tip();
+        let second = fixture.commit("second");
         let commands = [change("refs/heads/main", Some(&first), Some(&second))];
-        world.push(1, &commands, world.pack(&second, &first, &[])).await;
-        world.agent.stop.cancel();
-        (&mut world.agent.ended).await.unwrap().unwrap();
-        let mut doomed = Doomed::start(&world, point).await;
+        fixture.push(1, &commands, fixture.pack(&second, &first, &[])).await;
+        fixture.agent.stop.cancel();
+        (&mut fixture.agent.task).await.unwrap().unwrap();
+        let mut child_agent = ChildAgent::start(&fixture, point).await;
         let grant = Grant { epoch: Some(1), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };
         let sent = reqwest::Client::new()
-            .post(format!("{}/v1/repositories/{ID}/repack", doomed.url))
-            .header(GRANT_HEADER, grant.sign(&key(&grant.part)));
-        if let Ok(answer) = sent.send().await {
-            let _ = answer.text().await;
+            .post(format!("{}/v1/repositories/{ID}/repack", child_agent.url))
+            .header(GRANT_HEADER, grant.sign(&key(&grant.component)));
+        if let Ok(response) = sent.send().await {
+            let _ = response.text().await;
         }
-        doomed.died(point).await;
-        world.agent = start(options(world.root.path())).await;
-        let seen: VerifyAnswer = done(&world, Action::Verify, "verify").await;
-        assert_eq!(seen.problem, None, "{point}");
-        let packed: RepackAnswer = done(&world, Action::Repair, "repack").await;
+        child_agent.wait_for_crash(point).await;
+        fixture.agent = start(options(fixture.root.path())).await;
+        let verified: VerifyResponse = run_operation(&fixture, Action::Verify, "verify").await;
+        assert_eq!(verified.problem, None, "{point}");
+        let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
         assert_eq!((packed.packs, packed.loose), (1, 0), "{point}: {}", packed.message);
-        let files = std::fs::read_dir(world.place().join("objects/pack")).unwrap().flatten();
+        let files = std::fs::read_dir(fixture.replica_path().join("objects/pack")).unwrap().flatten();
         let stems = files.filter_map(|file| file.path().file_stem().map(std::ffi::OsStr::to_owned));
         let mut stems: Vec<_> = stems.filter(|stem| stem != "multi-pack-index").collect();
         stems.sort();
         stems.dedup();
         assert_eq!(stems.len(), 1, "{point}: {stems:?}");
-        world.assert_whole();
-        world.agent.stop().await;
+        fixture.assert_fsck_passes();
+        fixture.agent.stop().await;
     }
 }
 
-/// Where a line of a trace stands that has all of these words, after another.
-fn after(trace: &[&str], from: usize, words: &[&str]) -> usize {
-    let found = trace[from..].iter().position(|line| words.iter().all(|word| line.contains(word)));
-    from + found.unwrap_or_else(|| panic!("no {words:?} after line {from}:\n{}", trace[from..].join("\n")))
+/// Returns the index of the first trace line, starting at `from`, that contains all patterns.
+fn find_after(trace: &[&str], from: usize, patterns: &[&str]) -> usize {
+    let found = trace[from..].iter().position(|line| patterns.iter().all(|pattern| line.contains(pattern)));
+    from + found.unwrap_or_else(|| panic!("no {patterns:?} after line {from}:\n{}", trace[from..].join("\n")))
 }
 
 fn can_trace() -> bool {
     let traced = Command::new("strace").args(["-f", "-o", "/dev/null", "true"]).status();
     let can = traced.is_ok_and(|status| status.success());
     if !can {
-        eprintln!("skipped: strace is not installed, or may not trace here");
+        eprintln!("skipped: strace is not installed or not permitted");
     }
     can
 }
 
-/// An agent whose calls are written down, for a world whose own has ended.
-async fn watched(world: &mut World, trace: &Path) -> Doomed {
-    let told = world.root.path().join("address");
+/// Starts an agent under strace, for a fixture whose agent has stopped.
+async fn traced_agent(fixture: &mut PushFixture, trace: &Path) -> ChildAgent {
+    let address_file = fixture.root.path().join("address");
     let mut program = Command::new("strace");
-    // Beside the agent, not above it: who is killed at the end is the agent.
+    // `-D` detaches strace, so that the child process that gets killed is the agent.
     program.args(["-D", "-f", "-y", "-s", "400", "-o"]).arg(trace);
     program.args(["-e", "trace=fsync,fdatasync,rename,renameat,renameat2,write,writev,sendto"]);
     program.arg(std::env::current_exe().unwrap());
-    let watched = Doomed::run(program, world, Path::new("/dev/null"), &told).await;
-    world.agent.url.clone_from(&watched.url);
-    watched
+    let traced_agent = ChildAgent::run(program, fixture, Path::new("/dev/null"), &address_file).await;
+    fixture.agent.url.clone_from(&traced_agent.url);
+    traced_agent
 }
 
 #[tokio::test]
-async fn a_new_copy_is_synced_whole_before_it_comes_to_its_place_and_is_told() {
+async fn import_is_synced_before_rename_and_response() {
     if !can_trace() {
         return;
     }
-    let mut world = World::new().await;
-    world.agent.stop.cancel();
-    (&mut world.agent.ended).await.unwrap().unwrap();
-    // The same repository comes to a disk that has nothing yet.
-    let before = std::mem::replace(&mut world.root, tempfile::tempdir().unwrap());
+    let mut fixture = PushFixture::new().await;
+    fixture.agent.stop.cancel();
+    (&mut fixture.agent.task).await.unwrap().unwrap();
+    // Import the same repository onto an empty disk.
+    let before = std::mem::replace(&mut fixture.root, tempfile::tempdir().unwrap());
     let trace = before.path().join("trace");
-    let agent = watched(&mut world, &trace).await;
-    // As one leaves it who died before it was synced.
-    std::fs::create_dir_all(world.root.path().join("repositories/00/07")).unwrap();
-    world.import().await;
+    let agent = traced_agent(&mut fixture, &trace).await;
+    // Simulate a crash that left this directory unsynced.
+    std::fs::create_dir_all(fixture.root.path().join("repositories/00/07")).unwrap();
+    fixture.import().await;
     drop(agent);
-    let told = "receipt\\\":";
-    let text = until(async || std::fs::read_to_string(&trace).ok().filter(|text| text.contains(told))).await;
+    let response_marker = "receipt\\\":";
+    let text = wait_for(async || std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))).await;
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
-    let placed = after(&trace, 0, &["rename", "staging/7-import.git\"", "repositories/00/07/7.git\""]);
+    let placed = find_after(&trace, 0, &["rename", "staging/7-import.git\"", "repositories/00/07/7.git\""]);
     for part in
         ["/HEAD>", "/config>", "/packed-refs>", ".pack>", ".idx>", "/objects/pack>", "/refs>", ".git>"]
     {
         let is_written = |line: &&str| line.contains(" write(") && line.contains(part);
         let written = trace[..placed].iter().rposition(is_written).unwrap_or(0);
-        let synced = after(&trace, written, &["fsync(", "staging/7-import.git", part]);
-        assert!(synced < placed, "{part} is synced after it came to its place");
+        let synced = find_after(&trace, written, &["fsync(", "staging/7-import.git", part]);
+        assert!(synced < placed, "{part} was synced only after the rename");
     }
     for above in ["/repositories/00>", "/repositories>"] {
-        assert!(after(&trace, 0, &["fsync(", above]) < placed, "{above} is synced after a copy came there");
+        assert!(find_after(&trace, 0, &["fsync(", above]) < placed, "{above} was synced only after the rename");
     }
-    let named = after(&trace, placed, &["fsync(", "repositories/00/07>"]);
-    after(&trace, named, &[told]);
-    assert!(!trace[..named].iter().any(|line| line.contains(told)), "nothing is told before it is on disk");
+    let named = find_after(&trace, placed, &["fsync(", "repositories/00/07>"]);
+    find_after(&trace, named, &[response_marker]);
+    assert!(!trace[..named].iter().any(|line| line.contains(response_marker)), "the response must follow the fsync");
 }
 
 #[tokio::test]
-async fn what_is_told_as_committed_was_synced_before_with_its_directories() {
+async fn commit_is_synced_before_response() {
     if !can_trace() {
         return;
     }
-    let mut world = World::new().await;
-    let first = world.tip();
-    let second = world.commit("second");
-    world.agent.stop.cancel();
-    (&mut world.agent.ended).await.unwrap().unwrap();
-    let trace = world.root.path().join("trace");
-    let watched = watched(&mut world, &trace).await;
-    let to = |branch: &str| Some(Target::Symbolic(format!("refs/heads/{branch}")));
+    let mut fixture = PushFixture::new().await;
+    let first = fixture.tip();
+    let second = fixture.commit("second");
+    fixture.agent.stop.cancel();
+    (&mut fixture.agent.task).await.unwrap().unwrap();
+    let trace = fixture.root.path().join("trace");
+    let traced_agent = traced_agent(&mut fixture, &trace).await;
+    let to = |branch: &str| Some(RefTarget::Symbolic(format!("refs/heads/{branch}")));
     let commands = [
         change("refs/heads/main", Some(&first), Some(&second)),
         Change { name: name("HEAD"), old: to("main"), new: to("next") },
     ];
-    world.push(1, &commands, world.pack(&second, &first, &[])).await;
-    drop(watched);
-    let told = "committed\\\":true";
-    let text = until(async || std::fs::read_to_string(&trace).ok().filter(|text| text.contains(told))).await;
-    // Of a call that another interrupted only the end is told; its beginning has the words.
+    fixture.push(1, &commands, fixture.pack(&second, &first, &[])).await;
+    drop(traced_agent);
+    let response_marker = "committed\\\":true";
+    let text = wait_for(async || std::fs::read_to_string(&trace).ok().filter(|text| text.contains(response_marker))).await;
+    // strace splits an interrupted call into two lines. Only the first has the arguments.
     let trace: Vec<&str> = text.lines().filter(|line| !line.contains("resumed>")).collect();
-    let pack = after(&trace, 0, &["fsync(", "-push/pack/", ".pack"]);
-    let moved = after(&trace, pack, &["rename", "-push/pack/", "7.git/objects/pack/", ".idx"]);
-    let named = after(&trace, moved, &["fsync(", "7.git/objects/pack>"]);
-    let written = after(&trace, named, &["fsync(", "main.lock"]);
-    let down = after(&trace, written, &["rename", "journal/pushes/7.json"]);
-    let voted = after(&trace, down, &["fsync(", "journal/pushes>"]);
-    let changed = after(&trace, voted, &["rename", "refs/heads/main.lock", "refs/heads/main"]);
-    let pointed = after(&trace, changed, &["rename", "HEAD.lock"]);
-    let head = after(&trace, pointed, &["fsync(", "7.git/HEAD>"]);
-    let directory = after(&trace, head, &["fsync(", "7.git/refs/heads>"]);
-    let version = after(&trace, directory, &["rename", "/7.json"]);
-    let beside = after(&trace, version, &["fsync(", "repositories/00/07>"]);
-    after(&trace, beside, &[told]);
-    let early = trace[..beside].iter().any(|line| line.contains(told));
-    assert!(!early, "nothing is told before it is on disk");
+    let pack = find_after(&trace, 0, &["fsync(", "-push/pack/", ".pack"]);
+    let moved = find_after(&trace, pack, &["rename", "-push/pack/", "7.git/objects/pack/", ".idx"]);
+    let named = find_after(&trace, moved, &["fsync(", "7.git/objects/pack>"]);
+    let written = find_after(&trace, named, &["fsync(", "main.lock"]);
+    let recorded = find_after(&trace, written, &["rename", "journal/pushes/7.json"]);
+    let voted = find_after(&trace, recorded, &["fsync(", "journal/pushes>"]);
+    let changed = find_after(&trace, voted, &["rename", "refs/heads/main.lock", "refs/heads/main"]);
+    let pointed = find_after(&trace, changed, &["rename", "HEAD.lock"]);
+    let head = find_after(&trace, pointed, &["fsync(", "7.git/HEAD>"]);
+    let directory = find_after(&trace, head, &["fsync(", "7.git/refs/heads>"]);
+    let version = find_after(&trace, directory, &["rename", "/7.json"]);
+    let identity_synced = find_after(&trace, version, &["fsync(", "repositories/00/07>"]);
+    find_after(&trace, identity_synced, &[response_marker]);
+    let early = trace[..identity_synced].iter().any(|line| line.contains(response_marker));
+    assert!(!early, "the response must follow the fsync");
 }

@@ -1,60 +1,60 @@
-//! A push that waits with its objects, perhaps for a router that is gone, and a packing beside it.
+//! Tests for repacking while a push waits with staged objects, possibly for a dead router.
 
 use super::*;
-use crate::model::wire::RepackAnswer;
+use crate::model::wire::RepackResponse;
 
-/// A copy in two packs whose branch `side` is at the tip; a push holds it for so long.
-async fn in_two_packs(holds: Duration) -> (World, String) {
-    let world = World::with(ObjectFormat::Sha1, PushSettings { holds, ..PushSettings::default() }).await;
-    let first = world.tip();
-    let second = world.commit("second");
-    world.push(1, &[change("refs/heads/side", None, Some(&second))], world.pack(&second, &first, &[])).await;
-    (world, second)
+/// Creates a replica with two packs and branch `side` at the tip, using the given pin timeout.
+async fn in_two_packs(pin_timeout: Duration) -> (PushFixture, String) {
+    let fixture = PushFixture::with(ObjectFormat::Sha1, PushSettings { pin_timeout, ..PushSettings::default() }).await;
+    let first = fixture.tip();
+    let second = fixture.commit("second");
+    fixture.push(1, &[change("refs/heads/side", None, Some(&second))], fixture.pack(&second, &first, &[])).await;
+    (fixture, second)
 }
 
-/// A push of one commit more, of which nobody has asked for a vote.
-async fn waiting(world: &World) -> (String, [Change; 1]) {
-    let base = world.tip();
-    let third = world.commit("third");
+/// Stages a push of one more commit without preparing it.
+async fn stage_push(fixture: &PushFixture) -> (String, [Change; 1]) {
+    let base = fixture.tip();
+    let third = fixture.commit("third");
     let commands = [change("refs/heads/late", None, Some(&third))];
-    let (ingest, ready) = world.ready(&commands, world.pack(&third, &base, &[])).await;
-    assert_eq!(ready.unfit, []);
+    let (ingest, ready) = fixture.ready(&commands, fixture.pack(&third, &base, &[])).await;
+    assert_eq!(ready.rejected, []);
     (ingest, commands)
 }
 
 #[tokio::test]
-async fn old_packs_stay_only_for_the_first_of_its_wait_and_it_stands_after_they_went() {
-    for (holds, stay) in [(Duration::from_hours(1), true), (Duration::from_millis(20), false)] {
-        let (world, _) = in_two_packs(holds).await;
-        let (ingest, commands) = waiting(&world).await;
-        let packed: RepackAnswer = done(&world, Action::Repair, "repack").await;
-        assert_eq!(packed.message.contains("old packs stay"), stay, "{}", packed.message);
-        assert_eq!(packed.packs > 1, stay, "{}", packed.message);
-        world.prepare(&ingest, 2, &commands).await.unwrap();
-        assert!(world.finish(&ingest, 2, true).await.unwrap().committed);
-        world.assert_tidy();
-        world.assert_whole();
-        world.agent.stop().await;
+async fn waiting_push_pins_packs_until_timeout_and_still_commits() {
+    for (pin_timeout, retained) in [(Duration::from_hours(1), true), (Duration::from_millis(20), false)] {
+        let (fixture, _) = in_two_packs(pin_timeout).await;
+        let (ingest, commands) = stage_push(&fixture).await;
+        let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
+        assert_eq!(packed.message.contains("old packs stay"), retained, "{}", packed.message);
+        assert_eq!(packed.packs > 1, retained, "{}", packed.message);
+        fixture.prepare(&ingest, 2, &commands).await.unwrap();
+        assert!(fixture.finish(&ingest, 2, true).await.unwrap().committed);
+        fixture.assert_no_leftovers();
+        fixture.assert_fsck_passes();
+        fixture.agent.stop().await;
     }
 }
 
 #[tokio::test]
-async fn it_is_refused_where_what_it_builds_on_went_after_it_let_go() {
-    let (world, second) = in_two_packs(Duration::from_millis(20)).await;
-    world.push(2, &[change("refs/heads/side", Some(&second), None)], Vec::new()).await;
-    let (ingest, commands) = waiting(&world).await;
-    let packed: RepackAnswer = done(&world, Action::Repair, "repack").await;
+async fn rejects_push_whose_base_was_pruned_after_unpinning() {
+    let (fixture, second) = in_two_packs(Duration::from_millis(20)).await;
+    fixture.push(2, &[change("refs/heads/side", Some(&second), None)], Vec::new()).await;
+    let (ingest, commands) = stage_push(&fixture).await;
+    let packed: RepackResponse = run_operation(&fixture, Action::Repair, "repack").await;
     assert!(!packed.message.contains("old packs stay"), "{}", packed.message);
-    // As a packing does with what has been out of reach for 30 days.
-    world.git(&[&format!("--git-dir={}", world.place().display()), "repack", "-adq"], b"");
-    let before = world.listing().await;
-    // Having been refused is not having been checked.
+    // Simulate a repack that prunes objects that have been unreachable for 30 days.
+    fixture.git(&[&format!("--git-dir={}", fixture.replica_path().display()), "repack", "-adq"], b"");
+    let before = fixture.listing().await;
+    // A rejection must not mark the objects as checked.
     for _ in 0..2 {
-        let refusal = world.prepare(&ingest, 3, &commands).await.unwrap_err();
-        assert_eq!(refusal.code, RefusalCode::Rejected, "{refusal}");
-        assert_eq!(refusal.message, "refs/heads/late: missing necessary objects");
+        let error = fixture.prepare(&ingest, 3, &commands).await.unwrap_err();
+        assert_eq!(error.code, RpcErrorCode::Rejected, "{error}");
+        assert_eq!(error.message, "refs/heads/late: missing necessary objects");
     }
-    assert_eq!(world.listing().await, before);
-    world.assert_whole();
-    world.agent.stop().await;
+    assert_eq!(fixture.listing().await, before);
+    fixture.assert_fsck_passes();
+    fixture.agent.stop().await;
 }

@@ -1,0 +1,274 @@
+//! Request authorization. Every request carries a grant, which is verified before any work starts.
+//!
+//! A grant must be unexpired, signed by a trusted component whose role permits the action, and
+//! issued for this fleet, fileserver and repository. Epochs are checked separately, in
+//! [`super::fencing`]. Errors name the mismatch but never include the grant.
+
+use super::trusted_keys::TrustedKeys;
+use crate::model::Millis;
+use crate::model::grant::{Action, Grant};
+use crate::model::id::RepositoryId;
+use crate::model::wire::{RpcError, RpcErrorCode};
+use std::collections::HashMap;
+use std::sync::{Mutex, PoisonError};
+
+/// Exceeds the length of any legitimate grant. Limits the cost of verification.
+const MAX_GRANT_LEN: usize = 8 * 1024;
+/// Maximum number of tracked pins. The pin that expires first is evicted.
+const MAX_PINS: usize = 10_000;
+
+/// Verifies grants.
+#[derive(Debug)]
+pub(super) struct Authorizer {
+    fleet: String,
+    fileserver: String,
+    trusted_keys: TrustedKeys,
+    /// Expiry time of each pin, keyed by the digest of the grant that created it. A long transfer
+    /// that started in time may keep reading its pinned files after the grant expires.
+    pins: Mutex<HashMap<[u8; 32], Millis>>,
+}
+
+/// A verified grant and its encoded form, which is forwarded to the source of a transfer.
+#[derive(Debug, Clone)]
+pub(super) struct VerifiedGrant {
+    pub(super) grant: Grant,
+    pub(super) text: String,
+}
+
+impl Authorizer {
+    pub(super) fn new(fleet: String, fileserver: String, trusted_keys: TrustedKeys) -> Self {
+        Self { fleet, fileserver, trusted_keys, pins: Mutex::default() }
+    }
+
+    /// Returns the trusted components.
+    pub(super) fn trusted_keys(&self) -> &TrustedKeys {
+        &self.trusted_keys
+    }
+
+    /// Verifies that the grant permits `action` on the repository, or on the fileserver if
+    /// `repository` is `None`.
+    ///
+    /// # Errors
+    /// Returns `Forbidden` with a description of the mismatch.
+    pub(super) fn check(
+        &self,
+        text: Option<&str>,
+        action: Action,
+        repository: Option<RepositoryId>,
+        now: Millis,
+    ) -> Result<VerifiedGrant, RpcError> {
+        let text = text.ok_or_else(|| forbidden("the request has no grant"))?;
+        if text.len() > MAX_GRANT_LEN {
+            return Err(forbidden("the grant is too long"));
+        }
+        let mut role = None;
+        let grant = Grant::verify(text, |part| {
+            let (signer_role, key) = self.trusted_keys.find(part)?;
+            role = Some(signer_role);
+            Some(key)
+        })
+        .map_err(|error| forbidden(error.to_string()))?;
+        let role = role.ok_or_else(|| forbidden("the grant names no component"))?;
+        if grant.fleet != self.fleet {
+            return Err(forbidden("the grant is for another fleet"));
+        }
+        if !role.allows(grant.action) {
+            return Err(forbidden(format!("role {role} is not authorized for {}", grant.action)));
+        }
+        self.check_target(&grant, action)?;
+        if grant.repository != repository {
+            return Err(forbidden("the grant is for another repository"));
+        }
+        if grant.expires_at < now && !self.is_pinned(text, action, now) {
+            return Err(forbidden("the grant has expired"));
+        }
+        Ok(VerifiedGrant { grant, text: text.to_owned() })
+    }
+
+    /// Checks the grant's action and fileserver. The destination of a transfer reads from the
+    /// source with the grant that authorized the transfer.
+    fn check_target(&self, grant: &Grant, action: Action) -> Result<(), RpcError> {
+        if action == Action::Read && matches!(grant.action, Action::Repair | Action::RecoverPush) {
+            let source = grant.source.as_ref().map(|end| end.name.as_str());
+            return if source == Some(self.fileserver.as_str()) {
+                Ok(())
+            } else {
+                Err(forbidden(format!("the grant does not name {} as its source", self.fileserver)))
+            };
+        }
+        // A verify grant also permits observing that replica. Older workers rely on this.
+        let is_implied = action == Action::Observe && grant.action == Action::Verify && grant.repository.is_some();
+        if grant.action != action && !is_implied {
+            return Err(forbidden(format!("the grant is for {}, but the request is for {action}", grant.action)));
+        }
+        if grant.destination.name != self.fileserver {
+            return Err(forbidden(format!("the grant is for fileserver {}", grant.destination.name)));
+        }
+        Ok(())
+    }
+
+    /// Records that a pin was created with this grant.
+    pub(super) fn record_pin(&self, text: &str, until: Millis, now: Millis) {
+        let mut pins = self.pins.lock().unwrap_or_else(PoisonError::into_inner);
+        pins.retain(|_, until| *until >= now);
+        if pins.len() >= MAX_PINS
+            && let Some(first) = pins.iter().min_by_key(|(_, until)| **until).map(|(grant, _)| *grant)
+        {
+            pins.remove(&first);
+        }
+        pins.insert(*blake3::hash(text.as_bytes()).as_bytes(), until);
+    }
+
+    /// Extends the pin created with this grant. Does nothing if there is no such pin or it has
+    /// expired.
+    pub(super) fn renew_pin(&self, text: &str, until: Millis, now: Millis) {
+        let mut pins = self.pins.lock().unwrap_or_else(PoisonError::into_inner);
+        let end = pins.get_mut(blake3::hash(text.as_bytes()).as_bytes());
+        if let Some(end) = end.filter(|end| **end >= now) {
+            *end = until;
+        }
+    }
+
+    fn is_pinned(&self, text: &str, action: Action, now: Millis) -> bool {
+        action == Action::Read
+            && self
+                .pins
+                .lock()
+                .unwrap_or_else(PoisonError::into_inner)
+                .get(blake3::hash(text.as_bytes()).as_bytes())
+                .is_some_and(|until| *until >= now)
+    }
+}
+
+fn forbidden(reason: impl Into<String>) -> RpcError {
+    RpcError::new(RpcErrorCode::Forbidden, reason)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::layout::RootLayout;
+    use super::super::testing::{credentials, grant, key};
+    use super::*;
+    use crate::model::grant::{Endpoint, Role};
+
+    const NOW: Millis = 1_000_000;
+
+    fn authorizer() -> (tempfile::TempDir, Authorizer) {
+        let directory = tempfile::tempdir().unwrap();
+        let trusted_keys = TrustedKeys::load(&RootLayout::new(directory.path()), &credentials("fleet", "alpha")).unwrap();
+        (directory, Authorizer::new("fleet".into(), "alpha".into(), trusted_keys))
+    }
+
+    fn valid_grant(role: Role, action: Action) -> Grant {
+        Grant { expires_at: NOW + 1, ..grant(role, action, Some(RepositoryId(7)), "alpha") }
+    }
+
+    fn authorize(authorizer: &Authorizer, grant: &Grant, action: Action) -> Result<VerifiedGrant, RpcError> {
+        let text = grant.sign(&key(&grant.component));
+        authorizer.check(Some(&text), action, Some(RepositoryId(7)), NOW)
+    }
+
+    #[test]
+    fn enforces_role_matrix() {
+        let (_directory, authorizer) = authorizer();
+        for role in Role::ALL {
+            for granted in Action::ALL {
+                for requested in Action::ALL {
+                    let result = authorize(&authorizer, &valid_grant(*role, *granted), *requested);
+                    let is_implied = (*granted, *requested) == (Action::Verify, Action::Observe);
+                    let expected = role.allows(*granted) && (granted == requested || is_implied);
+                    assert_eq!(result.is_ok(), expected, "{role} with a {granted} grant requests {requested}");
+                    if let Err(error) = result {
+                        assert_eq!(error.code, RpcErrorCode::Forbidden);
+                    }
+                }
+            }
+        }
+    }
+
+    // Checks the role matrix itself, which the previous test takes as given.
+    #[test]
+    fn routers_cannot_repair_and_workers_cannot_push() {
+        let (_directory, authorizer) = authorizer();
+        for (role, action, allowed) in [
+            (Role::Router, Action::Read, true),
+            (Role::Router, Action::Push, true),
+            (Role::Router, Action::RecoverPush, true),
+            (Role::Router, Action::Repair, false),
+            (Role::Worker, Action::Read, true),
+            (Role::Worker, Action::Repair, true),
+            (Role::Worker, Action::RecoverPush, true),
+            (Role::Worker, Action::Push, false),
+            (Role::Agent, Action::Repair, false),
+            (Role::Agent, Action::Push, false),
+        ] {
+            assert_eq!(authorize(&authorizer, &valid_grant(role, action), action).is_ok(), allowed, "{role}: {action}");
+        }
+    }
+
+    #[test]
+    fn repair_grant_permits_reads_only_from_source() {
+        let (_directory, authorizer) = authorizer();
+        let mut grant = valid_grant(Role::Worker, Action::Repair);
+        grant.destination.name = "beta".into();
+        grant.source = Some(Endpoint { name: "alpha".into(), url: String::new() });
+        authorize(&authorizer, &grant, Action::Read).unwrap();
+        authorize(&authorizer, &grant, Action::Repair).unwrap_err();
+        authorize(&authorizer, &grant, Action::Verify).unwrap_err();
+        grant.source = Some(Endpoint { name: "gamma".into(), url: String::new() });
+        authorize(&authorizer, &grant, Action::Read).unwrap_err();
+        grant.source = None;
+        authorize(&authorizer, &grant, Action::Read).unwrap_err();
+        // The same applies to a recovery grant: replicas are resynced from a replica that has the
+        // push.
+        let mut recovery_grant = valid_grant(Role::Router, Action::RecoverPush);
+        recovery_grant.destination.name = "beta".into();
+        recovery_grant.source = Some(Endpoint { name: "alpha".into(), url: String::new() });
+        authorize(&authorizer, &recovery_grant, Action::Read).unwrap();
+        authorize(&authorizer, &recovery_grant, Action::RecoverPush).unwrap_err();
+    }
+
+    #[test]
+    fn rejects_invalid_grants_with_reason() {
+        let (_directory, authorizer) = authorizer();
+        let good = valid_grant(Role::Worker, Action::Read);
+        authorize(&authorizer, &good, Action::Read).unwrap();
+        let cases = [
+            (Grant { fleet: "other".into(), ..good.clone() }, "another fleet"),
+            (Grant { repository: Some(RepositoryId(8)), ..good.clone() }, "another repository"),
+            (Grant { repository: None, ..good.clone() }, "another repository"),
+            (Grant { expires_at: NOW - 1, ..good.clone() }, "has expired"),
+            (Grant { component: "stranger".into(), ..good.clone() }, "not known"),
+            (
+                Grant { destination: Endpoint { name: "beta".into(), url: String::new() }, ..good.clone() },
+                "fileserver beta",
+            ),
+        ];
+        for (grant, reason) in cases {
+            let error = authorize(&authorizer, &grant, Action::Read).unwrap_err();
+            assert!(error.message.contains(reason), "{error}");
+        }
+        let forged = good.sign(&key("somebody else"));
+        let error = authorizer.check(Some(&forged), Action::Read, Some(RepositoryId(7)), NOW).unwrap_err();
+        assert!(error.message.contains("not signed") && !error.message.contains(&forged));
+        assert!(authorizer.check(None, Action::Read, Some(RepositoryId(7)), NOW).is_err());
+        assert!(authorizer.check(Some("x"), Action::Read, Some(RepositoryId(7)), NOW).is_err());
+    }
+
+    #[test]
+    fn pin_permits_reads_after_grant_expiry() {
+        let (_directory, authorizer) = authorizer();
+        let mut grant = valid_grant(Role::Worker, Action::Repair);
+        grant.source = Some(Endpoint { name: "alpha".into(), url: String::new() });
+        let text = grant.sign(&key(&grant.component));
+        authorizer.record_pin(&text, NOW + 500, NOW);
+        let read = |action, now| authorizer.check(Some(&text), action, Some(RepositoryId(7)), now);
+        read(Action::Read, NOW + 400).unwrap();
+        read(Action::Repair, NOW + 400).unwrap_err();
+        read(Action::Read, NOW + 501).unwrap_err();
+        authorizer.renew_pin(&text, NOW + 900, NOW + 400);
+        read(Action::Read, NOW + 900).unwrap();
+        authorizer.renew_pin(&text, NOW + 2_000, NOW + 901);
+        read(Action::Read, NOW + 901).unwrap_err();
+    }
+}

@@ -1,0 +1,82 @@
+//! Records the changes made by a push as expected, without hiding earlier external changes.
+
+use super::{Inventory, fingerprint};
+use crate::model::id::RepositoryId;
+use std::io;
+
+impl Inventory {
+    /// Whether the repository is known to match its expected fingerprint. Called before a push
+    /// modifies it.
+    pub(in crate::agent) fn is_as_expected(&self, id: RepositoryId) -> io::Result<bool> {
+        // A second writer besides the push is a repack, whose changes are expected.
+        if self.lock().activity.get(&id).is_some_and(|marks| marks.writing > 1) {
+            return Ok(true);
+        }
+        let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
+        let known = self.lock().entries.get(&id).copied();
+        let expected = match known {
+            Some(entry) if entry.changed => None,
+            Some(entry) => entry.expected,
+            // The scan has not reached this repository yet, so use the persisted fingerprint.
+            None => self.persisted(id)?.map(|persisted| persisted.expected),
+        };
+        Ok(expected.is_some() && expected == snapshot.map(|snapshot| snapshot.digest))
+    }
+
+    /// Records a push, even during a verification or repack. `as_expected` is whether the
+    /// repository matched its fingerprint before the push.
+    pub(in crate::agent) fn record_push(&self, id: RepositoryId, as_expected: bool) -> io::Result<()> {
+        let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
+        let known = self.lock().entries.get(&id).copied();
+        if as_expected && known.is_none_or(|entry| !entry.changed) {
+            let generation = self.lock().generation;
+            return self.record_expected(id, snapshot.as_ref(), generation).map(drop);
+        }
+        if known.is_some() {
+            let (current, version) = (snapshot.map(|snapshot| snapshot.digest), self.committed_version(id));
+            self.lock().entry(id, |entry| {
+                entry.observed = current;
+                entry.changed = true;
+                entry.version = version;
+            });
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::super::layout::RootLayout;
+    use super::super::super::testing::create_repository;
+    use super::*;
+    use std::fs;
+
+    const ID: RepositoryId = RepositoryId(7);
+
+    #[test]
+    fn push_does_not_hide_earlier_external_change() {
+        let root = tempfile::tempdir().unwrap();
+        let layout = RootLayout::new(root.path());
+        let path = layout.repository(ID);
+        create_repository(&path);
+        let inventory = Inventory::new(layout);
+        inventory.touched(ID).unwrap();
+        let push = |name: &str| fs::copy(path.join("refs/heads/loose"), path.join("refs/heads").join(name));
+        let changed = || inventory.lock().entries[&ID].changed;
+
+        let before = inventory.is_as_expected(ID).unwrap();
+        push("one").unwrap();
+        inventory.record_push(ID, before).unwrap();
+        assert!(!changed());
+
+        push("stray").unwrap();
+        let before = inventory.is_as_expected(ID).unwrap();
+        push("two").unwrap();
+        inventory.record_push(ID, before).unwrap();
+        assert!(changed(), "the stray ref must still be flagged");
+        let before = inventory.is_as_expected(ID).unwrap();
+        push("three").unwrap();
+        inventory.record_push(ID, before).unwrap();
+        assert!(changed());
+    }
+}

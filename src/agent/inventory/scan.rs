@@ -1,0 +1,376 @@
+//! The inventory scan: periodically fingerprints every repository and records changes.
+//!
+//! The first scan runs at full speed because the fileserver does not count until it completes. So
+//! does the scan after an aborted one. Other scans are spread over their period.
+//!
+//! An unreadable repository is flagged without affecting the others. A temporary lack of file
+//! descriptors or memory aborts the scan. If the root is unreadable or no longer belongs to this
+//! agent (an unmounted disk), nothing is recorded, so that its repositories are not reported as
+//! lost. The scan also removes lock files left by killed git processes, provided that the
+//! repository's lock shows that no git is running.
+
+use super::fingerprint::{DiskSnapshot, contents_if_readable, is_permanent, is_transient, inspect, disk_usage};
+use super::{Inventory, PersistedEntry};
+use crate::agent::fencing::EpochRegistry;
+use crate::agent::root::{self, RootOwner};
+use crate::model::id::RepositoryId;
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+use tokio::time::Instant;
+use tokio_util::sync::CancellationToken;
+
+/// Shorter pauses are accumulated.
+const MIN_PAUSE: Duration = Duration::from_millis(20);
+/// Age at which a lock file is stale. Git's lock timeouts are 8 s, and an attempt's lease is one
+/// minute.
+const STALE_LOCK_AGE: Duration = Duration::from_secs(90);
+
+/// Schedule of the inventory scan.
+#[derive(Debug, Clone, Copy)]
+pub struct InventoryScanSettings {
+    /// Minimum time between the starts of two scans. Default: 5 s.
+    pub min_period: Duration,
+    /// Time per repository. Default: 6 ms, which is one minute for 10,000 repositories.
+    pub per_repository: Duration,
+    /// Maximum time over which a scan is spread. Default: 15 minutes.
+    pub max_period: Duration,
+}
+
+impl Default for InventoryScanSettings {
+    fn default() -> Self {
+        Self { min_period: Duration::from_secs(5), per_repository: Duration::from_millis(6), max_period: Duration::from_mins(15) }
+    }
+}
+
+impl InventoryScanSettings {
+    fn period(&self, repositories: usize) -> Duration {
+        let total = self.per_repository.saturating_mul(u32::try_from(repositories).unwrap_or(u32::MAX));
+        total.min(self.max_period).max(self.min_period)
+    }
+}
+
+/// Runs inventory scans.
+#[derive(Debug)]
+pub(in crate::agent) struct InventoryScanner {
+    pub(in crate::agent) inventory: Arc<Inventory>,
+    pub(in crate::agent) epochs: Arc<EpochRegistry>,
+    pub(in crate::agent) owner: RootOwner,
+    pub(in crate::agent) settings: InventoryScanSettings,
+}
+
+/// State of a running scan.
+#[derive(Debug)]
+struct ScanPass {
+    number: u32,
+    started: Instant,
+    /// Target duration, or `None` to run at full speed.
+    spread: Option<Duration>,
+    expected: usize,
+    visited: usize,
+}
+
+impl InventoryScanner {
+    /// Scans repeatedly until cancelled.
+    pub(in crate::agent) async fn run(self: Arc<Self>, cancel: CancellationToken) {
+        // Continue the numbering after a panic restart: only the first scan after startup may
+        // assume that no git is running.
+        let mut number = self.inventory.lock().entries.values().map(|entry| entry.last_scan).max().unwrap_or(0);
+        let mut full_speed = true;
+        while !cancel.is_cancelled() {
+            number += 1;
+            let started = Instant::now();
+            let expected = self.inventory.lock().entries.len();
+            let period = self.settings.period(expected);
+            let spread = (!full_speed).then_some(period);
+            let pass = ScanPass { number, started, spread, expected, visited: 0 };
+            let result = tokio::select! {
+                result = self.scan(pass) => result,
+                () = cancel.cancelled() => return,
+            };
+            // The error is reported until a scan completes, so retry soon and at full speed.
+            full_speed = result.is_err();
+            let next = if full_speed { Instant::now() + self.settings.min_period } else { started + period };
+            let scan_error = result.err().map(|error| format!("cannot read the repositories: {error}"));
+            self.inventory.lock().complete |= !full_speed;
+            self.inventory.lock().scan_error = scan_error;
+            tokio::select! {
+                () = tokio::time::sleep_until(next) => {}
+                () = cancel.cancelled() => {}
+            }
+        }
+    }
+
+    /// Runs one scan at full speed, as at startup.
+    #[cfg(test)]
+    pub(super) async fn scan_once(self: &Arc<Self>) -> io::Result<()> {
+        let expected = self.inventory.lock().entries.len();
+        self.scan(ScanPass { number: 1, started: Instant::now(), spread: None, expected, visited: 0 }).await
+    }
+
+    /// Scans all repositories on disk, then the known ones that were not found. After an error, the
+    /// state of the remaining ones is unknown.
+    async fn scan(self: &Arc<Self>, mut pass: ScanPass) -> io::Result<()> {
+        self.check_root().await?;
+        for shard in self.shards().await? {
+            let this = Arc::clone(self);
+            let ids = blocking(move || this.ids_in(&shard)).await?;
+            for id in ids {
+                self.visit(id, &mut pass).await?;
+            }
+        }
+        let unvisited: Vec<RepositoryId> = {
+            let inner = self.inventory.lock();
+            let unvisited = inner.entries.iter().filter(|(_, entry)| entry.last_scan != pass.number);
+            unvisited.map(|(id, _)| *id).collect()
+        };
+        for id in unvisited {
+            self.visit(id, &mut pass).await?;
+        }
+        Ok(())
+    }
+
+    async fn visit(self: &Arc<Self>, id: RepositoryId, pass: &mut ScanPass) -> io::Result<()> {
+        pass.visited += 1;
+        pass.pause().await;
+        let (this, number) = (Arc::clone(self), pass.number);
+        blocking(move || this.scan_repository(id, number)).await
+    }
+
+    /// Scans one repository. An error concerns the root, not this repository.
+    pub(super) fn scan_repository(self: &Arc<Self>, id: RepositoryId, scan_number: u32) -> io::Result<()> {
+        self.scan_repository_with(id, scan_number, |before, persisted| self.inspect_repository(id, before, persisted))
+    }
+
+    /// Like the previous method, with a custom inspection function.
+    pub(super) fn scan_repository_with(
+        &self,
+        id: RepositoryId,
+        scan_number: u32,
+        inspect_repository: impl FnOnce(PriorState, Option<PersistedEntry>) -> io::Result<(Option<DiskSnapshot>, Option<i64>)>,
+    ) -> io::Result<()> {
+        let Some(before) = self.inventory.begin_visit(id, scan_number) else { return Ok(()) };
+        let persisted = if before.known { None } else { self.inventory.persisted(id)? };
+        let (snapshot, non_pack_bytes) = match inspect_repository(before, persisted) {
+            Ok(found) => found,
+            Err(error) if is_transient(&error) => return Err(error),
+            Err(error) => {
+                // If `fleet.json` is unreadable too, the fault is not in this repository.
+                self.check_owner()?;
+                // Flag the unreadable repository for verification and continue with the others.
+                if self.inventory.observe(id, before, Some(&DiskSnapshot::unreadable()), persisted, None) {
+                    tracing::warn!(repository.id = id.0, %error, "cannot inspect repository");
+                }
+                return Ok(());
+            }
+        };
+        if snapshot.is_none() {
+            // Distinguish a deleted repository from an unmounted or replaced disk.
+            self.check_owner()?;
+        }
+        self.inventory.observe(id, before, snapshot.as_ref(), persisted, non_pack_bytes);
+        Ok(())
+    }
+
+    /// Returns a snapshot of the repository and, if not yet known, its size excluding packs.
+    fn inspect_repository(
+        self: &Arc<Self>,
+        id: RepositoryId,
+        before: PriorState,
+        persisted: Option<PersistedEntry>,
+    ) -> io::Result<(Option<DiskSnapshot>, Option<i64>)> {
+        let path = self.inventory.layout.repository(id);
+        let mut snapshot = inspect(&path)?;
+        if let Some(found) = &snapshot
+            && !found.locks.is_empty()
+            && self.remove_stale(id, &found.locks, before.scan_number == 1)
+        {
+            snapshot = inspect(&path)?;
+        }
+        let non_pack_bytes = match (&snapshot, persisted, before.known) {
+            (Some(_), Some(persisted), _) => Some(persisted.rest),
+            (Some(found), None, false) => Some(disk_usage(&path)?.saturating_sub(found.pack_bytes)),
+            _ => None,
+        };
+        Ok((snapshot, non_pack_bytes))
+    }
+
+    /// Removes stale lock files. Returns whether any was removed.
+    fn remove_stale(self: &Arc<Self>, id: RepositoryId, locks: &[PathBuf], at_start: bool) -> bool {
+        let stale: Vec<&PathBuf> =
+            locks.iter().filter(|path| at_start || is_older_than(path, STALE_LOCK_AGE)).collect();
+        if stale.is_empty() {
+            return false;
+        }
+        let Some(_writer) = self.epochs.try_write(id) else { return false };
+        let mut removed = 0;
+        for path in stale {
+            match std::fs::remove_file(path) {
+                Ok(()) => {
+                    removed += 1;
+                    tracing::warn!(repository.id = id.0, path = %path.display(), "removed stale git lock file");
+                }
+                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
+                Err(error) => {
+                    tracing::warn!(repository.id = id.0, path = %path.display(), %error, "cannot remove stale git lock file");
+                }
+            }
+        }
+        self.inventory.lock().locks_removed += removed;
+        removed > 0
+    }
+
+    async fn check_root(self: &Arc<Self>) -> io::Result<()> {
+        let this = Arc::clone(self);
+        blocking(move || this.check_owner()).await
+    }
+
+    fn check_owner(&self) -> io::Result<()> {
+        match root::owner(&self.inventory.layout)? {
+            Some(owner) if owner == self.owner => Ok(()),
+            _ => Err(io::Error::other("the root directory has changed since the agent started")),
+        }
+    }
+
+    async fn shards(self: &Arc<Self>) -> io::Result<Vec<PathBuf>> {
+        let top = self.inventory.layout.repositories();
+        blocking(move || {
+            let mut shards = Vec::new();
+            for high in children(&top)? {
+                shards.extend(list_shard(&high)?);
+            }
+            Ok(shards)
+        })
+        .await
+    }
+
+    /// Lists the repositories in a shard, including those of which only the `.seen` file remains.
+    fn ids_in(&self, shard: &Path) -> io::Result<Vec<RepositoryId>> {
+        let mut ids: Vec<RepositoryId> = list_shard(shard)?
+            .iter()
+            .filter(|path| path.extension().is_some_and(|extension| extension == "git" || extension == "seen"))
+            .filter_map(|path| path.file_stem()?.to_str()?.parse().ok().map(RepositoryId))
+            // Ignore misplaced entries: `1.git` in the shard of repository 2 is not repository 1.
+            .filter(|id| self.inventory.layout.repository(*id).parent() == Some(shard))
+            .collect();
+        ids.sort_unstable();
+        ids.dedup();
+        Ok(ids)
+    }
+}
+
+impl ScanPass {
+    /// Sleeps until the next repository is due.
+    async fn pause(&self) {
+        let Some(spread) = self.spread else { return };
+        let expected = u32::try_from(self.expected.max(1)).unwrap_or(u32::MAX);
+        let visited = u32::try_from(self.visited).unwrap_or(u32::MAX).min(expected);
+        let turn = self.started + (spread / expected).saturating_mul(visited.saturating_sub(1));
+        if turn > Instant::now() + MIN_PAUSE {
+            tokio::time::sleep_until(turn).await;
+        }
+    }
+}
+
+/// A repository's inventory state before it is inspected.
+#[derive(Debug, Clone, Copy)]
+pub(super) struct PriorState {
+    known: bool,
+    generation: i64,
+    scan_number: u32,
+}
+
+impl Inventory {
+    /// Marks the repository as visited. Returns `None` if it is being written and must be skipped.
+    fn begin_visit(&self, id: RepositoryId, scan_number: u32) -> Option<PriorState> {
+        let mut inner = self.lock();
+        let writing = inner.is_being_written(id);
+        let known = inner.entries.get_mut(&id).map(|entry| {
+            entry.last_scan = scan_number;
+            entry.generation
+        });
+        let generation = known.unwrap_or_default();
+        (!writing).then_some(PriorState { known: known.is_some(), generation, scan_number })
+    }
+
+    /// Records a scan result unless the agent has written to the repository since. Returns whether
+    /// the entry changed.
+    fn observe(
+        &self,
+        id: RepositoryId,
+        before: PriorState,
+        snapshot: Option<&DiskSnapshot>,
+        persisted: Option<PersistedEntry>,
+        non_pack_bytes: Option<i64>,
+    ) -> bool {
+        let mut inner = self.lock();
+        let current = inner.entries.get(&id).map(|entry| entry.generation);
+        let modified_since = current.unwrap_or_default() != before.generation;
+        if modified_since || inner.is_being_written(id) {
+            return false;
+        }
+        let old = inner.entries.get(&id).copied().unwrap_or_default();
+        let digest = snapshot.map(|snapshot| snapshot.digest);
+        if before.known && old.observed == digest {
+            return false;
+        }
+        inner.entry(id, |entry| {
+            if !before.known {
+                entry.expected = persisted.map(|persisted| persisted.expected);
+                entry.version = persisted.map_or(0, |persisted| persisted.version);
+            }
+            entry.last_scan = before.scan_number;
+            entry.observed = digest;
+            entry.non_pack_bytes = non_pack_bytes.unwrap_or(entry.non_pack_bytes);
+            entry.bytes = snapshot.map_or(0, |snapshot| snapshot.pack_bytes.saturating_add(entry.non_pack_bytes));
+            entry.changed = entry.changed || entry.expected != digest;
+        });
+        true
+    }
+
+    /// Reads the expected state persisted by the last write of this or a previous agent.
+    pub(super) fn persisted(&self, id: RepositoryId) -> io::Result<Option<PersistedEntry>> {
+        let text = contents_if_readable(std::fs::read(self.layout.fingerprint_file(id)))?;
+        Ok(text.and_then(|text| serde_json::from_slice(&text).ok()))
+    }
+}
+
+/// Lists a shard directory. A permanently unreadable directory is treated as empty, so that the
+/// scan of the others continues.
+fn list_shard(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    match children(directory) {
+        Err(error) if is_permanent(&error) => {
+            tracing::warn!(path = %directory.display(), %error, "cannot read shard directory");
+            Ok(Vec::new())
+        }
+        other => other,
+    }
+}
+
+fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {
+    let mut paths = match std::fs::read_dir(directory) {
+        Ok(entries) => {
+            entries.map(|entry| entry.map(|entry| entry.path())).collect::<io::Result<Vec<_>>>()?
+        }
+        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+            return Ok(Vec::new());
+        }
+        Err(error) => return Err(error),
+    };
+    paths.sort_unstable();
+    Ok(paths)
+}
+
+/// Compares the file's modification time with the local clock. A clock that moved backwards makes
+/// no file old.
+fn is_older_than(path: &Path, age: Duration) -> bool {
+    let now = u64::try_from(crate::clock::now()).unwrap_or_default();
+    std::fs::symlink_metadata(path)
+        .and_then(|metadata| metadata.modified())
+        .is_ok_and(|at| at + age < SystemTime::UNIX_EPOCH + Duration::from_millis(now))
+}
+
+async fn blocking<T: Send + 'static>(work: impl FnOnce() -> io::Result<T> + Send + 'static) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await.map_err(io::Error::other)?
+}

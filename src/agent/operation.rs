@@ -1,0 +1,168 @@
+//! Runs long operations in their own tasks and streams a progress line at least once a second.
+//!
+//! A client disconnect cancels the operation's token. The task is always awaited, so its resources,
+//! such as a repository's write lock, are released only after it has fully stopped.
+
+use super::store::OperationContext;
+use crate::model::wire::{StreamMessage, OperationProgress, RpcError, RpcErrorCode};
+use crate::shutdown::Shutdown;
+use axum::body::{Body, Bytes};
+use axum::http::header;
+use axum::response::{IntoResponse as _, Response};
+use futures::{FutureExt as _, StreamExt as _};
+use serde::Serialize;
+use std::panic::AssertUnwindSafe;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::sync::{mpsc, oneshot, watch};
+use tokio_util::sync::CancellationToken;
+use tracing::Instrument as _;
+
+/// Interval between progress lines.
+const PROGRESS_INTERVAL: Duration = Duration::from_millis(800);
+/// Time allowed for the caller to accept the final line.
+const RESULT_SEND_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Runs an operation and streams its progress and result as NDJSON. A disconnect cancels `cancel`.
+pub(super) fn ndjson_stream<T, F, Fut>(tasks: &Shutdown, cancel: CancellationToken, work: F) -> Response
+where
+    T: Serialize + Send + 'static,
+    F: FnOnce(OperationContext) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<T, RpcError>> + Send,
+{
+    let (sender, receiver) = mpsc::channel::<Bytes>(4);
+    let cancel_on_drop = cancel.clone().drop_guard();
+    let (progress, latest) = watch::channel(OperationProgress { phase: "beginning".to_owned(), bytes: 0, total: 0 });
+    let context =
+        OperationContext { cancel: cancel.clone(), progress: Arc::new(move |update| drop(progress.send_replace(update))) };
+    let work = async move {
+        let mut running = std::pin::pin!(catch_panic(work(context)));
+        let mut ticker = tokio::time::interval(PROGRESS_INTERVAL);
+        let result = loop {
+            tokio::select! {
+                result = &mut running => break result,
+                _ = ticker.tick() => {
+                    let line = encoded(&StreamMessage::<T>::Progress(latest.borrow().clone()));
+                    // A full channel means a slow reader. Drop the line, because the next one
+                    // supersedes it.
+                    if let Err(mpsc::error::TrySendError::Closed(_)) = sender.try_send(line) {
+                        cancel.cancel();
+                    }
+                }
+            }
+        };
+        let last = match result {
+            Ok(value) => StreamMessage::Done(value),
+            Err(error) => StreamMessage::Error(error),
+        };
+        // If the caller is gone, it will retry and find the work done.
+        let _ = sender.send_timeout(encoded(&last), RESULT_SEND_TIMEOUT).await;
+    };
+    tasks.spawn_once(work.in_current_span());
+    let ndjson_stream = futures::stream::unfold((receiver, cancel_on_drop), |(mut receiver, cancel_on_drop)| async move {
+        receiver.recv().await.map(|line| (line, (receiver, cancel_on_drop)))
+    });
+    let body = Body::from_stream(ndjson_stream.map(Ok::<_, std::convert::Infallible>));
+    ([(header::CONTENT_TYPE, "application/x-ndjson"), (header::CACHE_CONTROL, "no-store")], body)
+        .into_response()
+}
+
+/// Runs an operation that returns a single value. A disconnect cancels the token, but `tasks` still
+/// awaits the operation.
+///
+/// # Errors
+/// Returns the operation's error.
+pub(super) async fn run_detached<T, F, Fut>(
+    tasks: &Shutdown,
+    cancel: CancellationToken,
+    work: F,
+) -> Result<T, RpcError>
+where
+    T: Send + 'static,
+    F: FnOnce(OperationContext) -> Fut + Send + 'static,
+    Fut: Future<Output = Result<T, RpcError>> + Send,
+{
+    let (sender, receiver) = oneshot::channel();
+    let context = OperationContext { cancel: cancel.clone(), progress: Arc::new(|_| {}) };
+    let _hung_up = cancel.drop_guard();
+    let work = async move {
+        let _ = sender.send(catch_panic(work(context)).await);
+    };
+    tasks.spawn_once(work.in_current_span());
+    receiver.await.unwrap_or_else(|_| Err(RpcError::new(RpcErrorCode::Failed, "the operation ended without a result")))
+}
+
+/// Converts a panic into an error for this operation only.
+async fn catch_panic<T>(work: impl Future<Output = Result<T, RpcError>>) -> Result<T, RpcError> {
+    AssertUnwindSafe(work).catch_unwind().await.unwrap_or_else(|_| {
+        tracing::error!("operation panicked");
+        Err(RpcError::new(RpcErrorCode::Failed, "internal error; see the agent's log"))
+    })
+}
+
+fn encoded<T: Serialize>(line: &StreamMessage<T>) -> Bytes {
+    let mut encoded = serde_json::to_vec(line).unwrap_or_default();
+    encoded.push(b'\n');
+    encoded.into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn read(response: Response) -> Vec<StreamMessage<u32>> {
+        let body = axum::body::to_bytes(response.into_body(), 1 << 20).await.unwrap();
+        body.split(|byte| *byte == b'\n')
+            .filter(|line| !line.is_empty())
+            .map(|line| serde_json::from_slice(line).unwrap())
+            .collect()
+    }
+
+    #[tokio::test]
+    async fn streams_progress_then_result() {
+        let tasks = Shutdown::new();
+        let (end, ended) = oneshot::channel::<()>();
+        let response = ndjson_stream(&tasks, CancellationToken::new(), |work| async move {
+            (work.progress)(OperationProgress { phase: "copying".into(), bytes: 5, total: 9 });
+            ended.await.unwrap();
+            Ok(3_u32)
+        });
+        let mut body = response.into_body().into_data_stream();
+        let started = std::time::Instant::now();
+        for _ in 0..3 {
+            let line: StreamMessage<u32> = serde_json::from_slice(&body.next().await.unwrap().unwrap()).unwrap();
+            assert!(matches!(&line, StreamMessage::Progress(progress) if progress.bytes == 5), "{line:?}");
+        }
+        assert!(started.elapsed() >= PROGRESS_INTERVAL, "progress lines should be rate-limited");
+        end.send(()).unwrap();
+        let rest = read(Response::new(Body::from_stream(body))).await;
+        assert_eq!(rest.last(), Some(&StreamMessage::Done(3)));
+    }
+
+    #[tokio::test]
+    async fn disconnect_cancels_and_awaits_operation() {
+        let tasks = Shutdown::new();
+        let (started, mut wait) = mpsc::channel(1);
+        let ended = Arc::new(std::sync::atomic::AtomicBool::new(false));
+        let ended_flag = Arc::clone(&ended);
+        let response = ndjson_stream(&tasks, CancellationToken::new(), move |work| async move {
+            started.send(()).await.unwrap();
+            work.cancel.cancelled().await;
+            ended_flag.store(true, std::sync::atomic::Ordering::SeqCst);
+            Err::<u32, _>(RpcError::new(RpcErrorCode::Cancelled, "ended"))
+        });
+        wait.recv().await.unwrap();
+        drop(response);
+        assert!(tasks.finish(Duration::from_secs(10)).await);
+        assert!(ended.load(std::sync::atomic::Ordering::SeqCst));
+    }
+
+    #[tokio::test]
+    async fn panic_fails_only_that_operation() {
+        let tasks = Shutdown::new();
+        let response =
+            ndjson_stream::<u32, _, _>(&tasks, CancellationToken::new(), |_| async { panic!("in a test") });
+        let lines = read(response).await;
+        assert!(matches!(lines.last(), Some(StreamMessage::Error(error)) if error.code == RpcErrorCode::Failed));
+    }
+}

@@ -1,0 +1,176 @@
+//! Coordinates the deletion of replaced packs with readers and pushes.
+//!
+//! A busy replica is never idle, so deletion waits only for readers that started before the new
+//! packs were installed. Later readers find every object in the new packs, as they do after
+//! `git repack -d`. Ref updates and deletion exclude each other. Transfers of whole files are
+//! protected by the leases in `content::manifest`.
+
+use crate::model::id::RepositoryId;
+use std::collections::HashMap;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::time::Duration;
+use tokio::sync::{OwnedRwLockReadGuard, OwnedRwLockWriteGuard, RwLock};
+
+/// How long a deletion waits for a prepared push. New readers queue behind it meanwhile.
+const GATE_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// State of the replicas that are currently in use.
+#[derive(Debug, Default)]
+pub(super) struct PackPins {
+    slots: Mutex<HashMap<RepositoryId, Weak<PinSlot>>>,
+}
+
+#[derive(Debug)]
+struct PinSlot {
+    pins: Arc<PackPins>,
+    id: RepositoryId,
+    /// Locked exclusively during a deletion.
+    gate: Arc<RwLock<()>>,
+    counts: Mutex<ReaderCounts>,
+}
+
+#[derive(Debug, Default)]
+struct ReaderCounts {
+    /// Incremented whenever packs are replaced.
+    generation: u64,
+    current_readers: usize,
+    earlier_readers: usize,
+    deletions: u64,
+}
+
+/// Registers a reader until dropped.
+#[derive(Debug)]
+pub(super) struct PackPin {
+    gate: Option<OwnedRwLockReadGuard<()>>,
+    slot: Arc<PinSlot>,
+    generation: u64,
+    deletions: u64,
+}
+
+/// Permission to delete replaced packs, until dropped.
+#[derive(Debug)]
+pub(super) struct DeletionGuard {
+    _gate: OwnedRwLockWriteGuard<()>,
+    _slot: Arc<PinSlot>,
+}
+
+impl PackPins {
+    /// Registers a reader, after waiting for a deletion in progress.
+    pub(super) async fn read(self: &Arc<Self>, id: RepositoryId) -> PackPin {
+        let slot = self.slot(id);
+        let _gate = slot.gate.read().await;
+        let mut counts = lock(&slot.counts);
+        counts.current_readers += 1;
+        PackPin {
+            gate: None,
+            slot: Arc::clone(&slot),
+            generation: counts.generation,
+            deletions: counts.deletions,
+        }
+    }
+
+    /// Records that new packs are installed. The readers running now block the next deletion.
+    pub(super) fn packs_replaced(self: &Arc<Self>, id: RepositoryId) {
+        let slot = self.slot(id);
+        let mut counts = lock(&slot.counts);
+        counts.generation += 1;
+        counts.earlier_readers += std::mem::take(&mut counts.current_readers);
+    }
+
+    /// Starts a deletion. Returns `None` if an earlier reader or a prepared push prevents it.
+    pub(super) async fn delete(self: &Arc<Self>, id: RepositoryId) -> Option<DeletionGuard> {
+        let slot = self.slot(id);
+        if lock(&slot.counts).earlier_readers > 0 {
+            return None;
+        }
+        let gate = tokio::time::timeout(GATE_TIMEOUT, Arc::clone(&slot.gate).write_owned()).await.ok()?;
+        lock(&slot.counts).deletions += 1;
+        Some(DeletionGuard { _gate: gate, _slot: slot })
+    }
+
+    fn slot(self: &Arc<Self>, id: RepositoryId) -> Arc<PinSlot> {
+        let mut slots = lock(&self.slots);
+        slots.get(&id).and_then(Weak::upgrade).unwrap_or_else(|| {
+            let slot = Arc::new(PinSlot {
+                pins: Arc::clone(self),
+                id,
+                gate: Arc::default(),
+                counts: Mutex::default(),
+            });
+            slots.insert(id, Arc::downgrade(&slot));
+            slot
+        })
+    }
+}
+
+impl PackPin {
+    /// Prevents all deletion until this pin is dropped. Returns whether a deletion has run since
+    /// the pin was created, in which case unreachable objects may be gone.
+    pub(super) async fn block_deletion(&mut self) -> bool {
+        if self.gate.is_none() {
+            self.gate = Some(Arc::clone(&self.slot.gate).read_owned().await);
+        }
+        lock(&self.slot.counts).deletions != self.deletions
+    }
+}
+
+impl Drop for PackPin {
+    fn drop(&mut self) {
+        let mut counts = lock(&self.slot.counts);
+        if counts.generation == self.generation {
+            counts.current_readers -= 1;
+        } else {
+            counts.earlier_readers -= 1;
+        }
+    }
+}
+
+impl Drop for PinSlot {
+    fn drop(&mut self) {
+        let mut slots = lock(&self.pins.slots);
+        // A new slot may have taken this one's place already.
+        if slots.get(&self.id).is_some_and(|slot| slot.strong_count() == 0) {
+            slots.remove(&self.id);
+        }
+    }
+}
+
+fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::FutureExt as _;
+
+    const ID: RepositoryId = RepositoryId(7);
+
+    #[tokio::test]
+    async fn deletion_waits_only_for_readers_that_predate_the_new_packs() {
+        let pins = Arc::new(PackPins::default());
+        let (one, two) = (pins.read(ID).await, pins.read(ID).await);
+        pins.packs_replaced(ID);
+        let later = pins.read(ID).await;
+        drop(one);
+        assert!(pins.delete(ID).await.is_none());
+        assert!(pins.delete(RepositoryId(8)).await.is_some(), "other replicas are unaffected");
+        drop(two);
+        assert!(pins.delete(ID).await.is_some());
+        drop(later);
+        assert!(lock(&pins.slots).is_empty());
+    }
+
+    #[tokio::test]
+    async fn ref_updates_and_deletion_exclude_each_other() {
+        let pins = Arc::new(PackPins::default());
+        let mut push = pins.read(ID).await;
+        let deletion = pins.delete(ID).await.unwrap();
+        assert!(pins.read(ID).now_or_never().is_none());
+        assert!(push.block_deletion().now_or_never().is_none());
+        drop(deletion);
+        assert!(push.block_deletion().await, "the push must recheck its objects");
+        assert!(pins.delete(ID).await.is_none());
+        assert!(!pins.read(ID).await.block_deletion().await);
+    }
+}

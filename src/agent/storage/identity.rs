@@ -1,0 +1,58 @@
+//! The identity file next to each replica. Unknown keys are preserved on write.
+
+use super::disk;
+use crate::agent::inventory::fingerprint::contents_if_readable;
+use crate::model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
+use serde_json::{Map, Value};
+use std::path::Path;
+
+/// Key of the optional checksum. Without it, a bit flip in `version` would look like a database
+/// rollback and block repairs.
+const CRC_KEY: &str = "crc32";
+
+fn crc(identity: &ReplicaIdentity) -> u32 {
+    let mut crc = flate2::Crc::new();
+    crc.update(format!("{} {} {}", identity.repository, identity.version, identity.name).as_bytes());
+    crc.sum()
+}
+
+/// Returns `None` if the file is malformed or fails its checksum.
+fn parse(text: &[u8]) -> Option<ReplicaIdentity> {
+    let mut fields: Map<String, Value> = serde_json::from_slice(text).ok()?;
+    let stored = fields.remove(CRC_KEY);
+    let identity: ReplicaIdentity = serde_json::from_value(fields.into()).ok()?;
+    stored.is_none_or(|stored| stored == crc(&identity)).then_some(identity)
+}
+
+/// Reads the file. Returns `None` if it is missing or unreadable.
+pub(in crate::agent) fn read(path: &Path) -> Option<ReplicaIdentity> {
+    parse(&std::fs::read(path).ok()?)
+}
+
+/// Reads the file for callers that act on the result. A transient error is returned instead of
+/// being treated as a missing file.
+pub(super) fn try_read(path: &Path) -> Result<Option<ReplicaIdentity>, RpcError> {
+    let text = contents_if_readable(std::fs::read(path)).map_err(|error| disk::io_error("cannot read", path, &error))?;
+    Ok(text.and_then(|text| parse(&text)))
+}
+
+/// Returns the last committed version, or 0 if the file is missing or corrupt.
+pub(super) fn version(path: &Path) -> Result<i64, RpcError> {
+    Ok(try_read(path)?.map_or(0, |found| found.version))
+}
+
+/// Writes the file atomically.
+pub(super) fn write(path: &Path, identity: &ReplicaIdentity) -> Result<(), RpcError> {
+    let found = std::fs::read(path).ok().and_then(|text| serde_json::from_slice(&text).ok());
+    let mut fields: Map<String, Value> = found.unwrap_or_default();
+    let encode_error = |error: &serde_json::Error| {
+        RpcError::new(RpcErrorCode::Failed, format!("cannot encode the replica's identity: {error}"))
+    };
+    let new = serde_json::to_value(identity).map_err(|error| encode_error(&error))?;
+    if let Value::Object(new) = new {
+        fields.extend(new);
+    }
+    fields.insert(CRC_KEY.to_owned(), crc(identity).into());
+    let text = serde_json::to_vec_pretty(&fields).map_err(|error| encode_error(&error))?;
+    disk::write_atomic(path, &text)
+}

@@ -1,0 +1,210 @@
+//! Creates a replica from a client's stream: stages a pack, then writes the exact refs.
+//!
+//! Objects are not checked with fsck, because old histories contain malformed ones. The only
+//! requirement is that everything reachable from a ref is present.
+
+use super::objects::{self, GitContext};
+use super::refs::RefSnapshot;
+use super::staging::StagingDir;
+use super::{disk, ref_writer, replica_dir, packs};
+use crate::agent::git::RunningGit;
+use crate::agent::store::{Reservation, ReplicaStore, OperationContext};
+use crate::clock;
+use crate::model::checksum::Checksum;
+use crate::model::fleet::ObjectFormat;
+use crate::model::grant::Receipt;
+use crate::model::id::RepositoryId;
+use crate::model::wire::{ImportResponse, ImportRequest, PackResponse, OperationProgress, RpcError, RpcErrorCode};
+use base64::Engine as _;
+use std::ffi::OsString;
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::sync::CancellationToken;
+
+/// Suffix of an import's staging directory.
+const KIND: &str = "import";
+
+/// Streams a pack into staging.
+pub(super) async fn pack(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    format: ObjectFormat,
+    pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<PackResponse, RpcError> {
+    if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
+        return Err(RpcError::new(RpcErrorCode::Exists, format!("repository {id} already exists on this fileserver")));
+    }
+    let staging = StagingDir::begin(store, id, KIND, format).await?;
+    match index(store, &staging, pack, work).await {
+        Ok(bytes) => {
+            let path = staging.path().to_path_buf();
+            let objects = disk::blocking(move || packs::count_packed(&path)).await?;
+            staging.sync().await?;
+            staging.keep();
+            Ok(PackResponse { bytes, objects })
+        }
+        Err(error) => {
+            staging.discard().await;
+            Err(error)
+        }
+    }
+}
+
+/// Streams into `index-pack`, which hashes every object and writes the index.
+async fn index(
+    store: &ReplicaStore,
+    staging: &StagingDir,
+    pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<i64, RpcError> {
+    let arguments = ["index-pack", "--stdin"].map(OsString::from).to_vec();
+    let mut git = store
+        .git
+        .command(Some(staging.path()), arguments)
+        .spawn()
+        .map_err(|error| objects::process_error(&error))?;
+    let fed = tokio::select! {
+        biased;
+        () = work.cancel.cancelled() => Err(super::peer::cancelled()),
+        fed = feed(store, &mut git, pack, work) => fed,
+    };
+    let (bytes, _room) = match fed {
+        Ok(fed) => fed,
+        Err(refusal) => {
+            git.terminate().await;
+            return Err(refusal);
+        }
+    };
+    (work.progress)(OperationProgress { phase: "indexing".to_owned(), bytes, total: bytes });
+    let output = git.finish(objects::GIT_TIMEOUT, &work.cancel).await.map_err(|error| objects::process_error(&error))?;
+    if output.ok() { Ok(bytes) } else { Err(objects::exit_error(RpcErrorCode::BadRequest, &output)) }
+}
+
+async fn feed(
+    store: &ReplicaStore,
+    git: &mut RunningGit,
+    mut pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<(i64, Reservation), RpcError> {
+    let mut reservation = store.reserve(0)?;
+    let mut bytes: i64 = 0;
+    let mut buffer = vec![0; 128 * 1024];
+    let Some(mut stdin) = git.stdin.take() else { return Ok((0, reservation)) };
+    loop {
+        let count = pack.read(&mut buffer).await.map_err(|error| {
+            RpcError::new(RpcErrorCode::Cancelled, format!("the upload was interrupted: {error}"))
+        })?;
+        if count == 0 {
+            return Ok((bytes, reservation));
+        }
+        let received = i64::try_from(count).unwrap_or(0);
+        bytes = bytes.saturating_add(received);
+        reservation.reserve_and_record(received)?;
+        if stdin.write_all(&buffer[..count]).await.is_err() {
+            // Git has exited. Its exit status carries the reason.
+            return Ok((bytes, reservation));
+        }
+        (work.progress)(OperationProgress { phase: "receiving".to_owned(), bytes, total: 0 });
+    }
+}
+
+/// Writes the refs to the staged repository and installs it.
+pub(super) async fn finish(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    request: &ImportRequest,
+) -> Result<ImportResponse, RpcError> {
+    let format = request.identity.object_format;
+    if request.identity.repository != id {
+        return Err(bad_request("the request body and path name different repositories"));
+    }
+    let references = decode_refs(request)?;
+    let checksum = references.checksum(&store.key, format);
+    if tokio::fs::symlink_metadata(store.layout.repository(id)).await.is_ok() {
+        return confirm_existing(store, id, checksum).await;
+    }
+    let staging = match StagingDir::resume(store, id, KIND) {
+        Some(staging) => staging,
+        None => StagingDir::begin(store, id, KIND, format).await?,
+    };
+    build(store, &staging, &references, format).await?;
+    staging.publish(store, &request.identity).await?;
+    store.record_write(id).await;
+    build_response(store, id, checksum, false).await
+}
+
+/// Decodes the request's ref list and checks it against the request's HEAD.
+fn decode_refs(request: &ImportRequest) -> Result<RefSnapshot, RpcError> {
+    let text = base64::engine::general_purpose::STANDARD.decode(&request.refs);
+    let text = text.map_err(|error| bad_request(&format!("the ref list is not valid base64: {error}")))?;
+    let references = RefSnapshot::parse(&text, request.identity.object_format).map_err(|message| bad_request(&message))?;
+    if references.head == request.head {
+        Ok(references)
+    } else {
+        Err(bad_request("HEAD does not match the ref list"))
+    }
+}
+
+async fn build(
+    store: &ReplicaStore,
+    staging: &StagingDir,
+    references: &RefSnapshot,
+    format: ObjectFormat,
+) -> Result<(), RpcError> {
+    // A disconnect does not cancel this. The next request would only have to redo the work.
+    let cancel = CancellationToken::new();
+    let context = GitContext { git: &store.git, repository: staging.path(), lock: None, cancel: &cancel, on_progress: None };
+    let tips = references.tips();
+    let missing = objects::missing(context, &tips).await?;
+    if let Some(first) = missing.first() {
+        return Err(bad_request(&format!("a ref points to object {first}, which was not sent")));
+    }
+    objects::check_connectivity(context, &tips).await.map_err(|error| match error.code {
+        RpcErrorCode::Corrupt => bad_request(&format!("the uploaded pack is incomplete: {}", error.message)),
+        _ => error,
+    })?;
+    ref_writer::write_initial(context, references, format).await
+}
+
+/// Handles a repeated import: succeeds if the existing replica has the same content.
+async fn confirm_existing(store: &ReplicaStore, id: RepositoryId, expected: Checksum) -> Result<ImportResponse, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    let (path, format) = (replica.path, replica.format);
+    let found = disk::blocking(move || RefSnapshot::read(&path, format)).await?;
+    if found.checksum(&store.key, format) != expected {
+        // A replica that has received pushes is not an interrupted import, so its ID must not be
+        // abandoned.
+        super::quarantine::reject_if_ahead(&store.layout, id, Some(1))?;
+        return Err(RpcError::new(
+            RpcErrorCode::Exists,
+            format!("repository {id} already exists on this fileserver with different content"),
+        ));
+    }
+    // The agent may have crashed between the rename and the directory sync. Sync before confirming.
+    let replica_path = store.layout.repository(id);
+    disk::blocking(move || replica_path.parent().map_or(Ok(()), disk::sync_directory)).await?;
+    build_response(store, id, expected, true).await
+}
+
+async fn build_response(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    checksum: Checksum,
+    existed: bool,
+) -> Result<ImportResponse, RpcError> {
+    let path = store.layout.repository(id);
+    let bytes = disk::blocking(move || Ok(disk::usage(&path))).await?;
+    let receipt = Receipt {
+        fleet: store.fleet.clone(),
+        fileserver: store.fileserver.clone(),
+        repository: id,
+        checksum,
+        bytes,
+        at: clock::now(),
+    };
+    Ok(ImportResponse { receipt: receipt.sign(&store.signer), checksum, existed })
+}
+
+fn bad_request(message: &str) -> RpcError {
+    RpcError::new(RpcErrorCode::BadRequest, message)
+}

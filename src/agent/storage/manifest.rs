@@ -1,0 +1,160 @@
+//! The source side of an initial transfer: lists object files, pins them against deletion and opens
+//! them.
+//!
+//! A pin is an in-memory lease. A restarted agent deletes nothing until transfers have had time to
+//! pin again. An unreleased pin ends early when a higher epoch shows that its holder is stale.
+
+use super::{disk, replica_dir, packs};
+use crate::agent::store::ReplicaStore;
+use crate::clock;
+use crate::model::Millis;
+use crate::model::grant::{Action, Grant};
+use crate::model::id::RepositoryId;
+use crate::model::wire::{Manifest, RpcError, RpcErrorCode};
+use std::collections::BTreeMap;
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Mutex, PoisonError};
+
+/// Lifetime of a pin unless it is renewed.
+const PIN_TTL: Millis = 15 * 60 * 1000;
+/// Maximum number of pins. Exceeds every transfer concurrency limit.
+const MAX_PINS: usize = 10_000;
+
+/// Pins by repository path and pin ID.
+static PINS: Mutex<BTreeMap<(PathBuf, String), TransferPin>> = Mutex::new(BTreeMap::new());
+static NEXT_PIN_ID: AtomicU64 = AtomicU64::new(0);
+
+/// The owner of a transfer pin.
+#[derive(Debug, Clone, Copy)]
+pub enum PinOwner {
+    /// The repair attempt with this epoch.
+    Attempt(i64),
+    /// The push recovery with this push epoch.
+    Recovery(i64),
+    /// A reader without an epoch.
+    Reader,
+}
+
+impl From<&Grant> for PinOwner {
+    fn from(grant: &Grant) -> Self {
+        match (grant.action, grant.epoch) {
+            (Action::Repair, Some(epoch)) => Self::Attempt(epoch),
+            (Action::RecoverPush, Some(epoch)) => Self::Recovery(epoch),
+            _ => Self::Reader,
+        }
+    }
+}
+
+struct TransferPin {
+    owner: PinOwner,
+    expires_at: Millis,
+}
+
+/// Lists and pins the files of an initial transfer.
+pub(super) async fn pin(store: &ReplicaStore, id: RepositoryId, owner: PinOwner) -> Result<Manifest, RpcError> {
+    let replica = replica_dir::open(store, id).await?;
+    let now = clock::now();
+    let pin = format!("{now:x}-{:x}", NEXT_PIN_ID.fetch_add(1, Ordering::Relaxed));
+    {
+        // Wait for a running deletion, which would remove listed files.
+        let mut reader_pin = store.pins.read(id).await;
+        reader_pin.block_deletion().await;
+        register(&replica.path, &pin, owner, now)?;
+    }
+    let path = replica.path.clone();
+    let listed = disk::blocking(move || {
+        if std::fs::symlink_metadata(path.join("objects/info/alternates")).is_ok() {
+            let message = "the replica borrows objects from another repository and cannot be copied";
+            return Err(RpcError::new(RpcErrorCode::Corrupt, message));
+        }
+        packs::scan(&path)
+    })
+    .await;
+    match listed {
+        Ok(objects) => {
+            Ok(Manifest { hold: pin, until: now + PIN_TTL, object_format: replica.format, files: objects.files })
+        }
+        Err(error) => {
+            pins().remove(&(replica.path, pin));
+            Err(error)
+        }
+    }
+}
+
+fn register(path: &std::path::Path, pin: &str, owner: PinOwner, now: Millis) -> Result<(), RpcError> {
+    let mut pins = pins();
+    pins.retain(|_, lease| lease.expires_at > now);
+    if pins.len() >= MAX_PINS {
+        return Err(RpcError::new(RpcErrorCode::Busy, "too many concurrent transfers from this fileserver"));
+    }
+    pins.insert((path.to_path_buf(), pin.to_owned()), TransferPin { owner, expires_at: now + PIN_TTL });
+    Ok(())
+}
+
+fn pins() -> std::sync::MutexGuard<'static, BTreeMap<(PathBuf, String), TransferPin>> {
+    PINS.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
+/// Whether a transfer has pinned this replica. If so, none of its files may be deleted.
+pub(super) fn is_pinned(store: &ReplicaStore, id: RepositoryId, now: Millis) -> bool {
+    let path = store.layout.repository(id);
+    pins().iter().any(|((pinned_path, _), lease)| *pinned_path == path && lease.expires_at > now)
+}
+
+/// Opens an object file. This indicates an active transfer, so it also renews the repository's
+/// pins.
+pub(super) async fn open_file(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    path: &str,
+) -> Result<(tokio::fs::File, u64), RpcError> {
+    let not_found =
+        || RpcError::new(RpcErrorCode::NotFound, format!("repository {id} has no object file {path:?}"));
+    if !packs::is_object_path(path) {
+        return Err(not_found());
+    }
+    let repository = store.layout.repository(id);
+    let full = repository.join(path);
+    renew(store, id, clock::now());
+    let is_file = tokio::fs::symlink_metadata(&full).await.is_ok_and(|metadata| metadata.is_file());
+    if !is_file {
+        return Err(not_found());
+    }
+    let file = tokio::fs::File::open(&full).await.map_err(|_| not_found())?;
+    let size = file.metadata().await.map_err(|error| disk::io_error("cannot read", &full, &error))?.len();
+    Ok((file, size))
+}
+
+/// Extends a repository's unexpired pins. Returns the new expiry time, or `None` if there are none.
+pub(super) fn renew(store: &ReplicaStore, id: RepositoryId, now: Millis) -> Option<Millis> {
+    let (repository, end) = (store.layout.repository(id), now + PIN_TTL);
+    let mut renewed = None;
+    for ((pinned_path, _), lease) in pins().iter_mut() {
+        if *pinned_path == repository && lease.expires_at > now {
+            lease.expires_at = end;
+            renewed = Some(end);
+        }
+    }
+    renewed
+}
+
+/// Releases a pin.
+pub(super) fn release(store: &ReplicaStore, id: RepositoryId, pin: &str) -> Result<(), RpcError> {
+    let key = (store.layout.repository(id), pin.to_owned());
+    match pins().remove(&key) {
+        Some(_) => Ok(()),
+        None => Err(RpcError::new(RpcErrorCode::NotFound, format!("pin {pin:?} does not exist"))),
+    }
+}
+
+/// Releases pins taken under lower epochs than these.
+pub(super) fn release_stale(store: &ReplicaStore, id: RepositoryId, repair: i64, push: i64) {
+    let repository = store.layout.repository(id);
+    let is_stale = |owner| match owner {
+        PinOwner::Attempt(epoch) => epoch < repair,
+        PinOwner::Recovery(epoch) => epoch < push,
+        PinOwner::Reader => false,
+    };
+    pins().retain(|(pinned_path, _), lease| *pinned_path != repository || !is_stale(lease.owner));
+}

@@ -1,0 +1,292 @@
+//! Client for reading a replica from another agent: refs, manifest, files and Git fetches.
+//!
+//! Requests carry the grant of the incoming request. Small calls are retried three times, and an
+//! interrupted download resumes at its last offset. All responses are validated.
+
+use super::disk;
+use super::packs;
+use super::refs::RefSnapshot;
+use crate::agent::store::{SourceReplica, ReplicaStore};
+use crate::model::fleet::ObjectFormat;
+use crate::model::grant::GRANT_HEADER;
+use crate::model::id::RepositoryId;
+use crate::model::wire::{Manifest, ManifestFile, RpcError, RpcErrorCode};
+use crate::telemetry::traces;
+use futures::StreamExt as _;
+use reqwest::{Method, Response, StatusCode};
+use std::path::Path;
+use std::time::Duration;
+use tokio::io::AsyncWriteExt as _;
+use tokio_util::sync::CancellationToken;
+
+/// Idle timeout for a peer.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Maximum size of a ref list or manifest in bytes.
+const MAX_LIST_BYTES: usize = 1024 * 1024 * 1024;
+/// Maximum attempts of a small call, and of a download that makes no progress.
+const MAX_ATTEMPTS: u32 = 4;
+/// Maximum attempts per file, including those that make progress.
+const MAX_TOTAL_ATTEMPTS: u32 = 100;
+/// Maximum number of files in a manifest.
+const MAX_FILES: usize = 5_000_000;
+
+/// Reads from one source during one operation.
+pub(super) struct PeerClient<'a> {
+    http: &'a reqwest::Client,
+    source: &'a SourceReplica,
+    cancel: &'a CancellationToken,
+}
+
+impl<'a> PeerClient<'a> {
+    /// Creates a client for `source`.
+    pub(super) fn new(store: &'a ReplicaStore, source: &'a SourceReplica, cancel: &'a CancellationToken) -> Self {
+        Self { http: &store.http, source, cancel }
+    }
+
+    /// Returns the source fileserver's name.
+    pub(super) fn name(&self) -> &str {
+        &self.source.name
+    }
+
+    /// Returns the Git URL of the repository on the source.
+    pub(super) fn git_url(&self, id: RepositoryId) -> String {
+        self.url(id, "git")
+    }
+
+    /// Returns the grant header for git to send.
+    pub(super) fn grant_header(&self) -> String {
+        format!("{GRANT_HEADER}: {}", self.source.grant)
+    }
+
+    /// Returns the trace header for git to send, if a trace is active.
+    pub(super) fn trace_header() -> Option<String> {
+        traces::here().map(|trace_context| format!("{}: {trace_context}", traces::HEADER))
+    }
+
+    /// Fetches the source's HEAD and refs.
+    pub(super) async fn references(
+        &self,
+        id: RepositoryId,
+        format: ObjectFormat,
+    ) -> Result<RefSnapshot, RpcError> {
+        let text = self.body(Method::GET, &self.url(id, "references")).await?;
+        let parsed = disk::blocking(move || Ok(RefSnapshot::parse(&text, format))).await?;
+        parsed.map_err(|message| self.source_error(&message))
+    }
+
+    /// Pins the source's object files and returns their manifest. Rejects invalid paths.
+    pub(super) async fn pin(&self, id: RepositoryId, format: ObjectFormat) -> Result<Manifest, RpcError> {
+        let text = self.body(Method::POST, &self.url(id, "hold")).await?;
+        let manifest: Manifest = serde_json::from_slice(&text)
+            .map_err(|error| self.source_error(&format!("invalid manifest: {error}")))?;
+        if manifest.object_format != format {
+            return Err(
+                self.source_error(&format!("the object format is {}, not {format}", manifest.object_format))
+            );
+        }
+        if manifest.files.len() > MAX_FILES {
+            return Err(self.source_error(&format!("the manifest lists more than {MAX_FILES} files")));
+        }
+        let invalid = manifest.files.iter().find(|file| !packs::is_object_path(&file.path) || file.bytes < 0);
+        match invalid {
+            Some(invalid) => Err(self.source_error(&format!("invalid manifest entry {:?}", invalid.path))),
+            None => Ok(manifest),
+        }
+    }
+
+    /// Releases a pin. A failure is harmless because pins expire. A corruption report is retried,
+    /// because the source has no other way to learn of it and its shallow verification may miss it.
+    pub(super) async fn release(&self, id: RepositoryId, pin: &str, corrupt: bool) {
+        let url = self.url(id, &format!("hold/{pin}"));
+        if corrupt {
+            let _ = self.body(Method::DELETE, &format!("{url}?damaged=true")).await;
+        } else {
+            let _ = self.send(Method::DELETE, &url, 0).await;
+        }
+    }
+
+    /// Downloads and syncs one file, resuming a partial download. The callback receives each
+    /// chunk's size and may throttle.
+    pub(super) async fn file<F: Future<Output = ()>>(
+        &self,
+        id: RepositoryId,
+        file: &ManifestFile,
+        destination: &Path,
+        on_chunk: impl Fn(usize) -> F,
+    ) -> Result<(), RpcError> {
+        let path = destination.join(&file.path);
+        let parent = path.parent().unwrap_or(destination);
+        let write_error = |error: std::io::Error| disk::io_error("cannot write", &path, &error);
+        tokio::fs::create_dir_all(parent).await.map_err(write_error)?;
+        let mut output = tokio::fs::OpenOptions::new();
+        let mut output = output.create(true).append(true).open(&path).await.map_err(write_error)?;
+        let size = u64::try_from(file.bytes).unwrap_or(0);
+        let mut offset = output.metadata().await.map_err(write_error)?.len();
+        let (mut attempts, mut total_attempts) = (0, 0);
+        while offset != size {
+            let before = offset;
+            total_attempts += 1;
+            let reason = self.stream(id, file, &mut output, &mut offset, &on_chunk).await?;
+            if offset == size {
+                break;
+            }
+            attempts = if offset > before { 0 } else { attempts + 1 };
+            if offset > size || attempts >= MAX_ATTEMPTS || total_attempts >= MAX_TOTAL_ATTEMPTS {
+                return Err(self.source_error(&format!("{}: {reason} after {offset} of {size} bytes", file.path)));
+            }
+            self.backoff(attempts).await?;
+        }
+        output.flush().await.map_err(write_error)?;
+        output.sync_all().await.map_err(write_error)
+    }
+
+    /// Makes one download attempt from the current offset. Returns a description of how the stream
+    /// ended.
+    async fn stream<F: Future<Output = ()>>(
+        &self,
+        id: RepositoryId,
+        file: &ManifestFile,
+        output: &mut tokio::fs::File,
+        offset: &mut u64,
+        on_chunk: &impl Fn(usize) -> F,
+    ) -> Result<String, RpcError> {
+        let response = match self.send(Method::GET, &self.url(id, &format!("files/{}", file.path)), *offset).await
+        {
+            Ok(response) => response,
+            Err(RequestFailure::Permanent(rpc_error)) => return Err(rpc_error),
+            Err(RequestFailure::Retryable(reason)) => return Ok(reason),
+        };
+        if *offset > 0 && response.status() != StatusCode::PARTIAL_CONTENT {
+            return Err(self.source_error(&format!("{}: the range request was not honoured", file.path)));
+        }
+        let size = u64::try_from(file.bytes).unwrap_or(0);
+        let mut stream = response.bytes_stream();
+        loop {
+            let next = self.with_idle_timeout(stream.next()).await?;
+            let chunk = match next {
+                None => return Ok("the download timed out".to_owned()),
+                Some(None) => return Ok("the download ended".to_owned()),
+                Some(Some(Err(error))) => return Ok(error_chain(&error)),
+                Some(Some(Ok(chunk))) => chunk,
+            };
+            *offset += chunk.len() as u64;
+            if *offset > size {
+                return Ok("the file exceeded its listed size".to_owned());
+            }
+            let write_error = |error| disk::io_error("cannot write", Path::new(&file.path), &error);
+            output.write_all(&chunk).await.map_err(write_error)?;
+            // Flush before reporting progress, so that a later attempt can resume from here.
+            output.flush().await.map_err(write_error)?;
+            on_chunk(chunk.len()).await;
+        }
+    }
+
+    async fn body(&self, method: Method, url: &str) -> Result<Vec<u8>, RpcError> {
+        let mut attempts = 1;
+        loop {
+            match self.try_body(method.clone(), url).await {
+                Ok(body) => return Ok(body),
+                Err(RequestFailure::Permanent(rpc_error)) => return Err(rpc_error),
+                Err(RequestFailure::Retryable(reason)) if attempts >= MAX_ATTEMPTS => return Err(self.source_error(&reason)),
+                Err(RequestFailure::Retryable(_)) => self.backoff(attempts).await?,
+            }
+            attempts += 1;
+        }
+    }
+
+    async fn try_body(&self, method: Method, url: &str) -> Result<Vec<u8>, RequestFailure> {
+        let response = self.send(method, url, 0).await?;
+        let mut stream = response.bytes_stream();
+        let mut body = Vec::new();
+        loop {
+            match self.with_idle_timeout(stream.next()).await? {
+                None => return Err(RequestFailure::Retryable("the response timed out".to_owned())),
+                Some(None) => return Ok(body),
+                Some(Some(Err(error))) => return Err(RequestFailure::Retryable(error_chain(&error))),
+                Some(Some(Ok(chunk))) if body.len() + chunk.len() > MAX_LIST_BYTES => {
+                    return Err(self.source_error("the response exceeds the size limit").into());
+                }
+                Some(Some(Ok(chunk))) => body.extend_from_slice(&chunk),
+            }
+        }
+    }
+
+    async fn send(&self, method: Method, url: &str, from: u64) -> Result<Response, RequestFailure> {
+        let mut request = self.http.request(method, url).header(GRANT_HEADER, &self.source.grant);
+        if let Some(trace_context) = traces::here() {
+            request = request.header(traces::HEADER, trace_context.to_string());
+        }
+        if from > 0 {
+            request = request.header("range", format!("bytes={from}-"));
+        }
+        let response = match self.with_idle_timeout(request.send()).await? {
+            None => return Err(RequestFailure::Retryable("the request timed out".to_owned())),
+            Some(Err(error)) => return Err(RequestFailure::Retryable(error_chain(&error))),
+            Some(Ok(response)) => response,
+        };
+        if response.status().is_success() {
+            return Ok(response);
+        }
+        let status = response.status();
+        let text = self.with_idle_timeout(response.bytes()).await?.and_then(Result::ok).unwrap_or_default();
+        let rpc_error: Option<RpcError> = serde_json::from_slice(&text).ok();
+        match rpc_error {
+            Some(rpc_error) if rpc_error.code == RpcErrorCode::Busy => Err(RequestFailure::Retryable(rpc_error.message)),
+            Some(rpc_error) => Err(self.source_error(&rpc_error.to_string()).into()),
+            None => Err(self.source_error(&format!("HTTP status {status}")).into()),
+        }
+    }
+
+    /// Awaits a future with the idle timeout, unless cancelled. Returns `None` on timeout.
+    async fn with_idle_timeout<T>(&self, pending: impl Future<Output = T>) -> Result<Option<T>, RpcError> {
+        tokio::select! {
+            biased;
+            () = self.cancel.cancelled() => Err(cancelled()),
+            pending = tokio::time::timeout(IDLE_TIMEOUT, pending) => Ok(pending.ok()),
+        }
+    }
+
+    async fn backoff(&self, attempts: u32) -> Result<(), RpcError> {
+        let backoff = Duration::from_millis(100 << attempts.min(5));
+        tokio::select! {
+            () = self.cancel.cancelled() => Err(cancelled()),
+            () = tokio::time::sleep(backoff) => Ok(()),
+        }
+    }
+
+    fn url(&self, id: RepositoryId, rest: &str) -> String {
+        format!("{}/v1/repositories/{id}/{rest}", self.source.url.trim_end_matches('/'))
+    }
+
+    fn source_error(&self, message: &str) -> RpcError {
+        RpcError::new(RpcErrorCode::SourceFailed, format!("source {}: {message}", self.source.name))
+    }
+}
+
+/// A failed request, either permanent or retryable.
+enum RequestFailure {
+    Permanent(RpcError),
+    Retryable(String),
+}
+
+impl From<RpcError> for RequestFailure {
+    fn from(rpc_error: RpcError) -> Self {
+        Self::Permanent(rpc_error)
+    }
+}
+
+/// Returns the error for a cancelled operation.
+pub(super) fn cancelled() -> RpcError {
+    RpcError::new(RpcErrorCode::Cancelled, "the operation was cancelled")
+}
+
+/// Formats an error with its sources. The outermost error only says that a request failed.
+fn error_chain(error: &dyn std::error::Error) -> String {
+    let mut text = error.to_string();
+    let mut source = error.source();
+    while let Some(inner) = source {
+        text = format!("{text}: {inner}");
+        source = inner.source();
+    }
+    text
+}

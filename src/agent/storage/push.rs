@@ -1,0 +1,29 @@
+//! Applies a push to one replica: stages its objects, then prepares and commits or aborts the ref
+//! update.
+//!
+//! The caller holds the push lock from before `prepare` until the transaction ends. A commit is
+//! confirmed only once objects, refs, their directories and the version are on disk. After a crash
+//! during a commit, [`recover_push`] leaves the replica in the old or the new state. Whether the
+//! push as a whole is committed is decided elsewhere.
+
+mod commit;
+mod connectivity;
+mod fsck;
+mod ingest;
+mod loose;
+mod prepare;
+mod record;
+mod transaction;
+
+pub use commit::recover_push;
+pub use fsck::{SeverityError, severities};
+pub use ingest::{StagedObjects, ingest};
+pub use loose::{has_too_many_loose_refs, pack_loose_refs};
+pub use prepare::{PreparedPush, prepare};
+pub use record::interrupted_pushes;
+
+use crate::model::wire::{RpcError, RpcErrorCode};
+
+fn rejected(reason: impl Into<String>) -> RpcError {
+    RpcError::new(RpcErrorCode::Rejected, reason)
+}

@@ -1,0 +1,267 @@
+//! Receives a push's objects into a private staging directory and validates them as untrusted
+//! input.
+//!
+//! Even small packs are not unpacked: a pack is atomic, needs only two files synced, and repacking
+//! is a separate repair. If a repack may have deleted objects since the connectivity check, the
+//! check is repeated before the push is prepared.
+
+use super::super::objects::{GIT_TIMEOUT, process_error, exit_error};
+use super::super::{disk, pack_moves, replica_dir};
+use super::{connectivity, rejected};
+use crate::agent::git::{GitCommand, RunningGit};
+use crate::agent::pins::PackPin;
+use crate::agent::store::{Reservation, ReplicaStore, OperationContext};
+use crate::model::id::RepositoryId;
+use crate::model::wire::push::{RefCommand, IngestRequest, IngestResult};
+use crate::model::wire::{OperationProgress, RpcError, RpcErrorCode};
+use std::ffi::OsString;
+use std::fs;
+use std::path::{Path, PathBuf};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
+use tokio_util::sync::CancellationToken;
+
+/// Size of a pack header: `PACK`, the version and the object count.
+const PACK_HEADER_LEN: usize = 12;
+
+/// The staged objects of a push. Dropping this deletes their directory.
+#[derive(Debug)]
+pub struct StagedObjects {
+    pub(super) repository: PathBuf,
+    /// The staging directory, or `None` once the objects are installed.
+    pub(super) objects: Option<PathBuf>,
+    pub(super) bytes: i64,
+    reservation: Reservation,
+    /// `None` if the pin was released, so that objects that the push depends on may have been
+    /// deleted.
+    pin: Option<PackPin>,
+}
+
+impl Drop for StagedObjects {
+    fn drop(&mut self) {
+        if let Some(objects) = &self.objects {
+            // On failure, the directory is removed at the next startup.
+            let _ = fs::remove_dir_all(objects);
+        }
+    }
+}
+
+/// Receives an optional pack and checks the connectivity of each command.
+///
+/// # Errors
+/// Returns `NotFound`, `Corrupt`, `DiskFull`, `Cancelled`, `Failed`, or `Rejected` with git's
+/// message.
+pub async fn ingest(
+    store: &ReplicaStore,
+    id: RepositoryId,
+    name: &str,
+    request: &IngestRequest,
+    pack: impl AsyncRead + Send + Unpin,
+    work: &OperationContext,
+) -> Result<(StagedObjects, IngestResult), RpcError> {
+    let mut staged = begin(store, id, name).await?;
+    let objects = staged.receive_pack(store, request, pack, work).await?;
+    report(work, "checking connectivity", staged.bytes);
+    let unfit = connectivity::rejected_commands(store, &staged, &request.commands, &work.cancel).await?;
+    if objects == 0 {
+        staged.discard().await?;
+    } else {
+        staged.sync().await?;
+    }
+    let ready = IngestResult { bytes: staged.bytes, objects, rejected: unfit };
+    Ok((staged, ready))
+}
+
+async fn begin(store: &ReplicaStore, id: RepositoryId, name: &str) -> Result<StagedObjects, RpcError> {
+    let pin = store.pins.read(id).await;
+    let replica = replica_dir::open(store, id).await?;
+    let (objects, root) = (store.layout.ingest(id, name), store.layout.root().to_path_buf());
+    let staged = StagedObjects {
+        repository: replica.path,
+        objects: Some(objects.clone()),
+        bytes: 0,
+        reservation: store.reserve(0)?,
+        pin: Some(pin),
+    };
+    disk::blocking(move || disk::create_directories(&root, &objects.join("pack"))).await?;
+    Ok(staged)
+}
+
+impl StagedObjects {
+    /// Returns the staging directory, or `None` if the push has no objects.
+    #[must_use]
+    pub fn objects(&self) -> Option<&Path> {
+        self.objects.as_deref()
+    }
+
+    /// Releases the pack pin so that a repack can finish while the push waits.
+    pub fn release_pin(&mut self) {
+        self.pin = None;
+    }
+
+    /// Blocks pack deletion until the push ends, and rechecks connectivity if a deletion may have
+    /// run.
+    ///
+    /// # Errors
+    /// Returns `Rejected` if objects are missing, or `Corrupt`, `Cancelled` or `Failed`.
+    pub(super) async fn repin(
+        &mut self,
+        store: &ReplicaStore,
+        id: RepositoryId,
+        commands: &[RefCommand],
+        cancel: &CancellationToken,
+    ) -> Result<(), RpcError> {
+        let previous = self.pin.take();
+        let blocked = async {
+            let was_released = previous.is_none();
+            let mut pin = match previous {
+                Some(pin) => pin,
+                None => store.pins.read(id).await,
+            };
+            let recheck = pin.block_deletion().await || was_released;
+            (pin, recheck)
+        };
+        let (pin, recheck) =
+            cancel.run_until_cancelled(blocked).await.ok_or_else(super::super::peer::cancelled)?;
+        if recheck && let Some(unfit) = connectivity::rejected_commands(store, self, commands, cancel).await?.first() {
+            return Err(rejected(format!("{}: {}", unfit.name, unfit.reason)));
+        }
+        self.pin = Some(pin);
+        Ok(())
+    }
+
+    /// Builds a git command that also sees the staged objects and writes new objects only to
+    /// staging.
+    pub(super) fn git(&self, store: &ReplicaStore, arguments: &[&str]) -> GitCommand {
+        let arguments = arguments.iter().map(OsString::from).collect();
+        let command = store.git.command(Some(&self.repository), arguments);
+        match &self.objects {
+            Some(objects) => command
+                .env("GIT_OBJECT_DIRECTORY", objects.clone().into())
+                .env("GIT_ALTERNATE_OBJECT_DIRECTORIES", self.repository.join("objects").into())
+                .env("GIT_QUARANTINE_PATH", objects.clone().into()),
+            None => command,
+        }
+    }
+
+    /// Streams the pack into git and returns its object count.
+    async fn receive_pack(
+        &mut self,
+        store: &ReplicaStore,
+        request: &IngestRequest,
+        mut pack: impl AsyncRead + Send + Unpin,
+        work: &OperationContext,
+    ) -> Result<i64, RpcError> {
+        let head = tokio::select! {
+            biased;
+            () = work.cancel.cancelled() => return Err(super::super::peer::cancelled()),
+            head = header(&mut pack) => head?,
+        };
+        let Some(head) = head else { return Ok(0) };
+        let [.., a, b, c, d] = head;
+        let max_bytes = request.max_bytes;
+        let size_limit = format!("--max-input-size={}", max_bytes.max(0));
+        let strict = super::fsck::strict(&store.fsck);
+        let mut arguments = vec!["index-pack", "--stdin", "--fix-thin", &size_limit];
+        if !request.skip_fsck {
+            arguments.push(&strict);
+        }
+        let command = self.git(store, &arguments).with_noise(|line| line.starts_with("warning: "));
+        let mut git = command.spawn().map_err(|error| process_error(&error))?;
+        let fed = tokio::select! {
+            biased;
+            () = work.cancel.cancelled() => Err(super::super::peer::cancelled()),
+            fed = self.feed(&mut git, &head, pack, max_bytes, work) => fed,
+        };
+        if let Err(refusal) = fed {
+            git.terminate().await;
+            return Err(refusal);
+        }
+        report(work, "indexing", self.bytes);
+        let output = git.finish(GIT_TIMEOUT, &work.cancel).await.map_err(|error| process_error(&error))?;
+        if output.ok() {
+            Ok(i64::from(u32::from_be_bytes([a, b, c, d])))
+        } else {
+            Err(super::fsck::with_setting_hint(exit_error(RpcErrorCode::Rejected, &output)))
+        }
+    }
+
+    async fn feed(
+        &mut self,
+        git: &mut RunningGit,
+        head: &[u8],
+        mut pack: impl AsyncRead + Send + Unpin,
+        max_bytes: i64,
+        work: &OperationContext,
+    ) -> Result<(), RpcError> {
+        let Some(mut stdin) = git.stdin.take() else { return Ok(()) };
+        let mut buffer = vec![0; 128 * 1024];
+        buffer[..head.len()].copy_from_slice(head);
+        let mut count = head.len();
+        while count > 0 {
+            let received = i64::try_from(count).unwrap_or(0);
+            self.bytes = self.bytes.saturating_add(received);
+            if max_bytes > 0 && self.bytes > max_bytes {
+                return Err(rejected(format!("pack exceeds maximum allowed size ({max_bytes} bytes)")));
+            }
+            self.reservation.reserve_and_record(received)?;
+            if stdin.write_all(&buffer[..count]).await.is_err() {
+                // Git has exited. Its exit status carries the reason.
+                return Ok(());
+            }
+            report(work, "receiving", self.bytes);
+            count = pack.read(&mut buffer).await.map_err(|error| upload_error(&error))?;
+        }
+        Ok(())
+    }
+
+    /// Syncs the staged files before the push is reported ready, so that installing them needs only
+    /// renames.
+    async fn sync(&self) -> Result<(), RpcError> {
+        let Some(objects) = self.objects.clone() else { return Ok(()) };
+        disk::blocking(move || disk::sync_tree(&objects)).await
+    }
+
+    /// Removes the staging directory of an empty pack.
+    async fn discard(&mut self) -> Result<(), RpcError> {
+        let Some(objects) = self.objects.take() else { return Ok(()) };
+        disk::blocking(move || disk::remove_tree(&objects)).await
+    }
+
+    /// Moves the staged objects into the replica.
+    pub(super) async fn install(&mut self) -> Result<(), RpcError> {
+        let Some(objects) = self.objects.clone() else { return Ok(()) };
+        let to = self.repository.join("objects/pack");
+        disk::blocking(move || {
+            pack_moves::install(&objects.join("pack"), &to)?;
+            disk::remove_tree(&objects)
+        })
+        .await?;
+        self.objects = None;
+        Ok(())
+    }
+}
+
+/// Reads the pack header. Returns `None` if the stream is empty.
+async fn header(pack: &mut (impl AsyncRead + Unpin)) -> Result<Option<[u8; PACK_HEADER_LEN]>, RpcError> {
+    let mut head = [0; PACK_HEADER_LEN];
+    let mut filled = 0;
+    while filled < PACK_HEADER_LEN {
+        match pack.read(&mut head[filled..]).await.map_err(|error| upload_error(&error))? {
+            0 if filled == 0 => return Ok(None),
+            0 => return Err(rejected("eof before pack header was fully read")),
+            count => filled += count,
+        }
+    }
+    if head[..4] != *b"PACK" {
+        return Err(rejected("protocol error (pack signature mismatch detected)"));
+    }
+    Ok(Some(head))
+}
+
+fn upload_error(error: &std::io::Error) -> RpcError {
+    RpcError::new(RpcErrorCode::Cancelled, format!("the pack upload was interrupted: {error}"))
+}
+
+fn report(work: &OperationContext, phase: &str, bytes: i64) {
+    (work.progress)(OperationProgress { phase: phase.to_owned(), bytes, total: 0 });
+}

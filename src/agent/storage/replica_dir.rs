@@ -1,0 +1,42 @@
+//! Opens a replica for git, after checking its layout and restoring the standard configuration.
+
+use super::{disk, sanitize, identity};
+use crate::agent::store::ReplicaStore;
+use crate::model::fleet::ObjectFormat;
+use crate::model::id::RepositoryId;
+use crate::model::wire::{RpcError, RpcErrorCode};
+use std::path::PathBuf;
+
+/// A replica that is safe to pass to git.
+#[derive(Debug)]
+pub(super) struct OpenReplica {
+    /// The Git directory.
+    pub(super) path: PathBuf,
+    /// The object hash algorithm.
+    pub(super) format: ObjectFormat,
+    /// Description of any fix applied while opening.
+    pub(super) fix_applied: Option<String>,
+}
+
+/// Opens a replica. Call this before running git in it.
+pub(super) async fn open(store: &ReplicaStore, id: RepositoryId) -> Result<OpenReplica, RpcError> {
+    let (path, identity_path) = (store.layout.repository(id), store.layout.identity(id));
+    disk::blocking(move || {
+        match std::fs::symlink_metadata(&path) {
+            Ok(metadata) if metadata.is_dir() => {}
+            Ok(_) => return Err(RpcError::new(RpcErrorCode::Corrupt, "the replica's path is not a directory")),
+            Err(error) if error.kind() == std::io::ErrorKind::NotFound => {
+                return Err(RpcError::new(RpcErrorCode::NotFound, format!("repository {id} does not exist on this fileserver")));
+            }
+            Err(error) => return Err(disk::io_error("cannot inspect", &path, &error)),
+        }
+        sanitize::check_layout(&path)?;
+        let format = identity::try_read(&identity_path)?.map_or_else(
+            || sanitize::parse_object_format(&std::fs::read_to_string(path.join("config")).unwrap_or_default()),
+            |found| found.object_format,
+        );
+        let fix_applied = sanitize::restore_config(&path, format)?;
+        Ok(OpenReplica { path, format, fix_applied })
+    })
+    .await
+}

@@ -1,0 +1,264 @@
+//! Creates a new replica: streams files into staging, verifies them, fetches later changes and
+//! installs the result atomically. An interrupted transfer resumes at its last byte, even after an
+//! agent restart.
+//!
+//! The source's refs are read before its files are listed, so the manifest covers them. They are
+//! read again at the end, and git fetches the difference. Only object files are transferred;
+//! configuration, hooks, alternates and symlinks never are.
+
+use super::objects::{self, GitContext};
+use super::peer::{self, PeerClient};
+use super::refs::RefSnapshot;
+use super::staging::StagingDir;
+use super::{disk, ref_writer};
+use crate::agent::store::{Reservation, SourceReplica, ReplicaStore, OperationContext};
+use crate::model::humanize::format_count;
+use crate::model::checksum::Checksum;
+use crate::model::wire::{CopyResponse, ReplicaIdentity, Manifest, OperationProgress, RpcError, RpcErrorCode, ReplicateRequest};
+use futures::{FutureExt as _, StreamExt as _, TryStreamExt as _};
+use std::path::PathBuf;
+use std::sync::atomic::{AtomicI64, Ordering};
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// Number of concurrent file downloads.
+const CONCURRENT_DOWNLOADS: usize = 4;
+/// Extra space reserved for refs and later changes.
+pub(super) const SPACE_MARGIN: i64 = 1024 * 1024;
+
+/// A complete, verified replica in staging.
+pub(super) struct StagedReplica {
+    pub(super) staging: StagingDir,
+    pub(super) checksum: Checksum,
+    pub(super) references: i64,
+    /// Bytes transferred over the network.
+    pub(super) transferred: i64,
+}
+
+/// Creates a new replica from the source.
+pub(super) async fn replicate(
+    store: &ReplicaStore,
+    source: &SourceReplica,
+    request: &ReplicateRequest,
+    work: &OperationContext,
+) -> Result<CopyResponse, RpcError> {
+    let identity = &request.identity;
+    let replica_path = store.layout.repository(identity.repository);
+    if tokio::fs::symlink_metadata(&replica_path).await.is_ok() {
+        return Err(RpcError::new(
+            RpcErrorCode::Exists,
+            format!("repository {} already exists on this fileserver", identity.repository),
+        ));
+    }
+    let staged = prepare(store, source, identity, request.bytes_per_second, work).await?;
+    let message = format!("copied {} from {}", format_count(staged.references, "reference"), source.name);
+    publish(store, identity, staged, false, message).await
+}
+
+/// Installs a staged replica and builds the response.
+pub(super) async fn publish(
+    store: &ReplicaStore,
+    identity: &ReplicaIdentity,
+    staged: StagedReplica,
+    rebuilt: bool,
+    message: String,
+) -> Result<CopyResponse, RpcError> {
+    let StagedReplica { staging, checksum, references, transferred } = staged;
+    staging.publish(store, identity).await?;
+    store.inventory.record_rebuild(identity.repository);
+    let generation = store.record_write(identity.repository).await;
+    let replica_path = store.layout.repository(identity.repository);
+    let bytes = disk::blocking(move || Ok(disk::usage(&replica_path))).await?;
+    Ok(CopyResponse { checksum, moved: transferred, bytes, refs_changed: references, rebuilt, generation, message })
+}
+
+/// Builds a complete, verified and synced replica in staging.
+pub(super) async fn prepare(
+    store: &ReplicaStore,
+    source: &SourceReplica,
+    identity: &ReplicaIdentity,
+    bytes_per_second: i64,
+    work: &OperationContext,
+) -> Result<StagedReplica, RpcError> {
+    let peer = PeerClient::new(store, source, &work.cancel);
+    let (id, format) = (identity.repository, identity.object_format);
+    let initial_refs = peer.references(id, format).await?;
+    let manifest = peer.pin(id, format).await?;
+    let mut transferred = 0;
+    let result = loop {
+        let (staging, resumed_bytes) = StagingDir::resume_transfer(store, id, "copy", format, &manifest.files).await?;
+        let lock = store.layout.lock(id);
+        let transfer = ReplicaTransfer {
+            store,
+            peer: &peer,
+            identity,
+            work,
+            staging: &staging,
+            lock,
+            transferred: AtomicI64::new(transferred),
+            resumed_bytes,
+        };
+        let result = transfer.run(&initial_refs, &manifest, bytes_per_second).await;
+        transferred = transfer.transferred.into_inner();
+        match result {
+            Ok(references) => {
+                let checksum = references.checksum(&store.key, format);
+                break Ok(StagedReplica { checksum, references: references.count(), transferred, staging });
+            }
+            // Resumed data may have been corrupted by a power failure or come from another source.
+            // Start over before blaming this source.
+            Err(error) if is_source_corrupt(&error) && resumed_bytes > 0 => staging.discard().await,
+            Err(error) => {
+                if !is_resumable(error.code) {
+                    staging.discard().await;
+                }
+                break Err(error);
+            }
+        }
+    };
+    let source_corrupt = result.as_ref().is_err_and(is_source_corrupt);
+    peer.release(id, &manifest.hold, source_corrupt).await;
+    result
+}
+
+fn is_source_corrupt(error: &RpcError) -> bool {
+    error.code == RpcErrorCode::SourceCorrupt
+}
+
+/// Whether to keep partial data for the next attempt, which is the case if the source or caller
+/// went away. A full disk needs the space back, and after a local failure the next attempt usually
+/// picks another fileserver.
+const fn is_resumable(code: RpcErrorCode) -> bool {
+    matches!(code, RpcErrorCode::SourceFailed | RpcErrorCode::Cancelled | RpcErrorCode::Busy)
+}
+
+struct ReplicaTransfer<'a> {
+    store: &'a ReplicaStore,
+    peer: &'a PeerClient<'a>,
+    identity: &'a ReplicaIdentity,
+    work: &'a OperationContext,
+    staging: &'a StagingDir,
+    lock: PathBuf,
+    transferred: AtomicI64,
+    /// Bytes kept from an earlier attempt.
+    resumed_bytes: i64,
+}
+
+impl ReplicaTransfer<'_> {
+    async fn run(&self, initial_refs: &RefSnapshot, manifest: &Manifest, rate: i64) -> Result<RefSnapshot, RpcError> {
+        let total: i64 = manifest.files.iter().map(|file| file.bytes).fold(0, i64::saturating_add);
+        let reservation = self.store.reserve(total.saturating_sub(self.resumed_bytes).saturating_add(SPACE_MARGIN))?;
+        self.stream(manifest, total, rate, &reservation).await?;
+        self.report("checking packs", total);
+        self.check_files().await?;
+        let final_refs = self.peer.references(self.identity.repository, self.identity.object_format).await?;
+        self.report("checking connectivity", total);
+        self.catch_up(initial_refs, &final_refs, total).await?;
+        self.report("writing refs", total);
+        ref_writer::write_initial(self.context(), &final_refs, self.identity.object_format).await?;
+        self.staging.sync().await?;
+        Ok(final_refs)
+    }
+
+    fn context(&self) -> GitContext<'_> {
+        let lock = Some(self.lock.as_path());
+        GitContext {
+            git: &self.store.git,
+            repository: self.staging.path(),
+            lock,
+            cancel: &self.work.cancel,
+            on_progress: None,
+        }
+    }
+
+    fn report(&self, phase: &str, total: i64) {
+        (self.work.progress)(OperationProgress { phase: phase.to_owned(), bytes: self.received_bytes(), total });
+    }
+
+    /// Returns the bytes received, including those of an earlier attempt.
+    fn received_bytes(&self) -> i64 {
+        self.resumed_bytes.saturating_add(self.transferred.load(Ordering::Relaxed))
+    }
+
+    /// Downloads all files, a few at a time, at no more than `rate` bytes per second.
+    async fn stream(
+        &self,
+        manifest: &Manifest,
+        total: i64,
+        rate: i64,
+        reservation: &Reservation,
+    ) -> Result<(), RpcError> {
+        let started = Instant::now();
+        let on_chunk = |count: usize| {
+            let bytes = i64::try_from(count).unwrap_or(0);
+            reservation.record_written(bytes);
+            let transferred = bytes + self.transferred.fetch_add(bytes, Ordering::Relaxed);
+            self.report("copying packs", total);
+            let due = earliest_elapsed(transferred, rate);
+            async move {
+                if let Some(due) = due {
+                    tokio::time::sleep_until(started + due).await;
+                }
+                self.store.bandwidth.acquire(count).await;
+            }
+        };
+        let files = manifest.files.iter().map(|file| {
+            let (id, on_chunk) = (self.identity.repository, &on_chunk);
+            self.peer.file(id, file, self.staging.path(), on_chunk).boxed()
+        });
+        // Boxed because the compiler cannot prove through the closures above that the future is
+        // `Send`.
+        let streams = futures::stream::iter(files).buffer_unordered(CONCURRENT_DOWNLOADS).try_collect::<()>().boxed();
+        tokio::select! {
+            biased;
+            () = self.work.cancel.cancelled() => Err(peer::cancelled()),
+            result = streams => result,
+        }
+    }
+
+    /// Verifies the checksums of all packs and loose objects, to detect corruption in transit.
+    async fn check_files(&self) -> Result<(), RpcError> {
+        objects::verify_files(self.context(), self.identity.object_format)
+            .await
+            .map_err(|error| self.attribute_to_source(error))
+    }
+
+    /// Fetches objects added since the manifest was created, then checks connectivity.
+    async fn catch_up(&self, initial_refs: &RefSnapshot, final_refs: &RefSnapshot, total: i64) -> Result<(), RpcError> {
+        let tips = final_refs.tips();
+        let missing = objects::missing(self.context(), &tips).await?;
+        let on_progress = self.work.cpu_progress("checking connectivity", self.received_bytes(), total);
+        let context = GitContext { on_progress: Some(&on_progress), ..self.context() };
+        if !missing.is_empty() {
+            if initial_refs == final_refs {
+                return Err(self.attribute_to_source(corrupt(&format!(
+                    "a ref points to missing object {}",
+                    missing[0]
+                ))));
+            }
+            let fetched = objects::fetch(context, self.peer, self.identity.repository, &missing).await;
+            fetched.map_err(|error| self.attribute_to_source(error))?;
+        }
+        objects::check_connectivity(context, &tips).await.map_err(|error| self.attribute_to_source(error))
+    }
+
+    /// Attributes corruption in staging to the source. The caller handles resumed data separately.
+    fn attribute_to_source(&self, error: RpcError) -> RpcError {
+        if error.code == RpcErrorCode::Corrupt {
+            let message = format!("source {} sent corrupt data: {}", self.peer.name(), error.message);
+            return RpcError::new(RpcErrorCode::SourceCorrupt, message);
+        }
+        error
+    }
+}
+
+fn corrupt(message: &str) -> RpcError {
+    RpcError::new(RpcErrorCode::Corrupt, message)
+}
+
+/// Returns the time since the start at which this many bytes are within `rate`, or `None` if
+/// unlimited.
+pub(super) fn earliest_elapsed(transferred: i64, rate: i64) -> Option<Duration> {
+    let millis = u64::try_from(i128::from(transferred) * 1000 / i128::from((rate > 0).then_some(rate)?)).ok()?;
+    Some(Duration::from_millis(millis))
+}

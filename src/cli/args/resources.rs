@@ -1,0 +1,316 @@
+//! Subcommands and flags for components, repositories and fileservers.
+
+mod drains;
+
+pub use drains::{AcceptEmptyArgs, EvacuateArgs, LostArgs, OkToStopArgs, QuiesceArgs};
+
+use crate::config::value;
+use crate::http::repositories::MAX_REPLICATION_FACTOR;
+use crate::model::fleet::ObjectFormat;
+use clap::{Args, Subcommand, ValueEnum};
+use std::path::PathBuf;
+
+/// Arguments of `trued part`.
+#[derive(Debug, Args)]
+pub struct ComponentCommand {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub verb: ComponentSubcommand,
+}
+
+/// Subcommands of `trued part`.
+#[derive(Debug, Subcommand)]
+pub enum ComponentSubcommand {
+    /// Add a component and print its credentials file. Keep the file secret.
+    Add {
+        /// Component role.
+        role: ComponentRoleArg,
+        /// Component name.
+        name: String,
+        /// Write directly to this database, bypassing the API.
+        #[arg(long, value_name = "URL")]
+        database_url: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// List components.
+    List,
+    /// Revoke a controller, worker or router that was decommissioned or whose key leaked.
+    Revoke {
+        /// Component name.
+        name: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
+
+/// Roles that `trued part add` accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum ComponentRoleArg {
+    /// Runs repairs.
+    Worker,
+    /// Evaluates goals, dispatches repairs and monitors fileservers.
+    Controller,
+    /// Serves Git clients.
+    Router,
+}
+
+/// Flags shared by commands that make changes.
+#[derive(Debug, Clone, Default, Args)]
+pub struct ChangeArgs {
+    /// Reason to record in the audit log.
+    #[arg(long, value_name = "TEXT")]
+    pub reason: Option<String>,
+    /// Show the change without applying it.
+    #[arg(long)]
+    pub dry_run: bool,
+}
+
+/// Arguments of `trued repo`.
+#[derive(Debug, Args)]
+pub struct RepoCommand {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub verb: RepoSubcommand,
+}
+
+/// Subcommands of `trued repo`.
+#[derive(Debug, Subcommand)]
+pub enum RepoSubcommand {
+    /// Import local repositories, bare or not, or directories of repositories.
+    Import(ImportArgs),
+    /// Create an empty repository.
+    Create {
+        /// Repository name.
+        name: String,
+        /// Replication factor.
+        #[arg(long, alias = "wanted", default_value_t = 3, value_parser = parse_replication_factor, value_name = "N")]
+        replicas: u32,
+        /// Object hash algorithm: sha1 or sha256.
+        #[arg(long, default_value = "sha1", value_name = "FORMAT")]
+        object_format: ObjectFormat,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// List repositories.
+    List {
+        /// List only under-replicated repositories with an open finding; exit code 3 if there are
+        /// any. An offline fileserver causes no finding during its grace period, unless only one
+        /// healthy replica is left.
+        #[arg(long)]
+        under_replicated: bool,
+        /// List removed repositories that can still be restored.
+        #[arg(long, conflicts_with = "behind")]
+        removed: bool,
+        /// Maximum number of repositories.
+        #[arg(long, default_value_t = 1_000, value_name = "N")]
+        limit: usize,
+    },
+    /// Show a repository and its replicas.
+    Show {
+        /// Repository name or ID.
+        name: String,
+    },
+    /// Check every object of every replica now. Corrupt replicas are rebuilt automatically.
+    Scrub {
+        /// Repository name or ID.
+        name: String,
+        /// Wait until the replicas are checked and healthy, then print the results; exit code 3 if
+        /// one is unreachable.
+        #[arg(long)]
+        wait: bool,
+        /// Stop waiting after this time, with exit code 6. The scrub continues.
+        #[arg(long, requires = "wait", value_parser = super::validate_duration, value_name = "DURATION")]
+        timeout: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Point HEAD at another branch. The replicas vote on the change as on a push.
+    SetHead {
+        /// Repository name or ID.
+        name: String,
+        /// Short branch name, or refs/heads/….
+        branch: String,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Remove a repository. It stops serving immediately, and its replicas are deleted after the
+    /// retention period.
+    Remove {
+        /// Repository name or ID.
+        name: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Make one replica authoritative when trued cannot decide automatically. The others are
+    /// resynced from it.
+    Adopt {
+        /// Repository name or ID.
+        name: String,
+        /// Fileserver that stores the replica.
+        #[arg(long, value_name = "FILESERVER")]
+        from: String,
+        /// Skip the confirmation prompt.
+        #[arg(long)]
+        yes: bool,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Restore a removed repository within the retention period.
+    Undelete {
+        /// Former repository name, or ID.
+        name: String,
+        /// Restore it under this name.
+        #[arg(long = "name", value_name = "NAME")]
+        new_name: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Rename a repository. Git clients that use the old name are redirected.
+    Rename {
+        /// Repository name or ID.
+        name: String,
+        /// New name.
+        new_name: String,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Change the replication factor.
+    SetReplicas {
+        /// Repository name or ID.
+        name: String,
+        /// Replication factor.
+        #[arg(value_parser = parse_replication_factor)]
+        replicas: u32,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+}
+
+/// Parses a replication factor and checks its range before any request is sent.
+fn parse_replication_factor(text: &str) -> Result<u32, String> {
+    value::count(text, 1, MAX_REPLICATION_FACTOR)
+}
+
+/// Arguments of `trued repo import`.
+#[derive(Debug, Args)]
+pub struct ImportArgs {
+    /// Repositories, or directories that contain them. Symlinks inside directories are reported,
+    /// and followed only if listed here.
+    #[arg(required = true, value_name = "PATH")]
+    pub paths: Vec<PathBuf>,
+    /// Name for a single repository. Defaults to the directory name without .git. Two repositories
+    /// with the same name are both rejected.
+    #[arg(long)]
+    pub name: Option<String>,
+    /// Prefix for each name.
+    #[arg(long, default_value = "", hide_default_value = true)]
+    pub prefix: String,
+    /// Replication factor.
+    #[arg(long, default_value_t = 3, value_parser = parse_replication_factor, value_name = "N")]
+    pub replicas: u32,
+    /// Reason and dry-run flags.
+    #[command(flatten)]
+    pub change: ChangeArgs,
+}
+
+/// Arguments of `trued fileserver`.
+#[derive(Debug, Args)]
+pub struct FileserverCommand {
+    /// The subcommand to run.
+    #[command(subcommand)]
+    pub verb: FileserverSubcommand,
+}
+
+/// Subcommands of `trued fileserver`.
+#[derive(Debug, Subcommand)]
+pub enum FileserverSubcommand {
+    /// List fileservers.
+    List,
+    /// Show a fileserver.
+    Show {
+        /// Fileserver name or ID.
+        name: String,
+    },
+    /// Add a fileserver and print its agent's credentials file. Keep the file secret.
+    Add {
+        /// Fileserver name.
+        name: String,
+        /// Rack that the fileserver is in.
+        #[arg(long)]
+        rack: String,
+        /// Agent URL, such as <http://10.0.0.7:7100>. Use --api for the API URL.
+        // Uses the same ID as the global flag, so that clap replaces the global flag with this one.
+        #[arg(id = "url", long = "url", value_name = "URL")]
+        agent_url: String,
+        /// API URL.
+        #[arg(long, env = "TRUED_URL", value_name = "URL")]
+        api: Option<String>,
+        /// Write directly to this database, bypassing the API.
+        #[arg(long, value_name = "URL")]
+        database_url: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Change the URL of a fileserver's agent.
+    Set {
+        /// Fileserver name or ID.
+        name: String,
+        /// Agent URL, such as <http://10.0.0.7:7100>. Use --api for the API URL.
+        // Replaces the global flag, as in `add`.
+        #[arg(id = "url", long = "url", value_name = "URL")]
+        agent_url: String,
+        /// API URL.
+        #[arg(long, env = "TRUED_URL", value_name = "URL")]
+        api: Option<String>,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Put a fileserver in service for new replicas, reads and pushes.
+    Serve {
+        /// Fileserver name or ID.
+        name: String,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Stop giving a fileserver new work. Its replicas stay and still count.
+    Quiesce(QuiesceArgs),
+    /// Drain fileservers. Their replicas stop counting, are re-replicated elsewhere and are then
+    /// removed.
+    Evacuate(EvacuateArgs),
+    /// Remove a fileserver from the fleet. Fails while it still stores replicas.
+    Retire {
+        /// Fileserver name or ID.
+        name: String,
+        /// Reason and dry-run flags.
+        #[command(flatten)]
+        change: ChangeArgs,
+    },
+    /// Declare a fileserver permanently lost. Each replica record is dropped once enough other
+    /// replicas exist.
+    Lost(LostArgs),
+    /// Confirm a disk replacement and rebuild its replicas.
+    AcceptEmpty(AcceptEmptyArgs),
+    /// Check whether fileservers can stop together without any repository losing quorum. Exit code
+    /// 4 if not.
+    OkToStop(OkToStopArgs),
+}

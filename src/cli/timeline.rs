@@ -1,0 +1,126 @@
+//! Renders a finding with its evidence, wait reason and attempt history.
+
+use super::output::{format_duration, counted, single_line, format_timestamp};
+use super::remedy::waits_for;
+use crate::database::report::{AttemptRow, BacklogRow, ClosedFindingRow};
+use crate::http::types::FindingDetails;
+use crate::model::Millis;
+use std::fmt::Write as _;
+
+/// Renders a finding's timeline as text.
+#[must_use]
+pub fn render(timeline: &FindingDetails) -> String {
+    let mut text = match (&timeline.open, &timeline.closed) {
+        (Some(row), _) => render_open(row, timeline.now),
+        (None, Some(row)) => render_closed(row, timeline.now),
+        (None, None) => String::new(),
+    };
+    if let Some(evidence) = timeline.evidence.as_object().filter(|all| !all.is_empty()) {
+        let _ = writeln!(text, "EVIDENCE");
+        for (name, value) in evidence {
+            let _ = writeln!(text, "  {} = {value}", single_line(name));
+        }
+    }
+    let _ = writeln!(
+        text,
+        "ATTEMPTS    {}",
+        match timeline.attempts.len() {
+            0 => "none yet".to_owned(),
+            count => format!("{}, latest first", counted(count as u64, "attempt")),
+        }
+    );
+    for attempt in &timeline.attempts {
+        let _ = writeln!(text, "  {}", format_attempt(attempt, timeline.now));
+    }
+    text
+}
+
+/// Describes what a finding's repair is doing or waiting for, and until when. Returns `None` if it
+/// has not been planned yet.
+#[must_use]
+pub fn wait_description(row: &BacklogRow, now: Millis) -> Option<String> {
+    let (wait_description, retry_in) = (waits_for(row), row.next_at - now);
+    let when = if retry_in > 0 { format!(" (next check in {})", format_duration(retry_in)) } else { String::new() };
+    (!wait_description.is_empty()).then(|| format!("{wait_description}{when}"))
+}
+
+fn render_open(row: &BacklogRow, now: Millis) -> String {
+    let mut text = format!("FINDING     {} of goal {}: {}\n", row.id, row.goal, single_line(&row.about()));
+    let _ = writeln!(text, "REASON      {}", single_line(row.reason.as_deref().unwrap_or("-")));
+    let _ = writeln!(text, "OPENED      {}", format_timestamp(row.opened_at, now));
+    let repair = row.repair.as_ref().map(|repair| format!("{repair}, {}", row.state));
+    let repair = repair.unwrap_or_else(|| "none (report only)".to_owned());
+    let _ = writeln!(text, "REPAIR      {repair}, priority {}", row.priority);
+    if let Some(wait_description) = wait_description(row, now) {
+        let _ = writeln!(text, "WAITS FOR   {}", single_line(&wait_description));
+    }
+    let _ = writeln!(text, "RETRIES     {} failed, {} without effect", row.tries, row.ineffective);
+    text
+}
+
+fn render_closed(row: &ClosedFindingRow, now: Millis) -> String {
+    let mut text = format!("FINDING     {} of goal {}: {}\n", row.id, row.goal, single_line(&row.subject));
+    let _ = writeln!(text, "REASON      {}", single_line(row.reason.as_deref().unwrap_or("-")));
+    let _ = writeln!(text, "OPENED      {}", format_timestamp(row.opened_at, now));
+    let _ = writeln!(text, "CLOSED      {}", format_timestamp(row.closed_at, now));
+    text
+}
+
+fn format_attempt(row: &AttemptRow, now: Millis) -> String {
+    let at = row.finished_at.or(row.started_at).unwrap_or(row.queued_at);
+    let endpoints = match (&row.source, &row.destination) {
+        (Some(source), Some(destination)) => format!(" {source} → {destination}"),
+        (None, Some(destination)) => format!(" on {destination}"),
+        _ => String::new(),
+    };
+    let message = single_line(row.message.as_deref().unwrap_or_default());
+    format!("#{} {} {}{endpoints}, {} ago: {message}", row.number, row.repair, row.state, format_duration(now - at))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::model::finding::FindingState;
+
+    #[test]
+    fn renders_evidence_wait_reason_and_attempts() {
+        let row = BacklogRow {
+            id: 7,
+            goal: "replicas-match".into(),
+            subject: "replica:1:2".into(),
+            repository: Some("a/b".into()),
+            fileserver: Some("fs-2".into()),
+            repair: Some("resync".into()),
+            state: FindingState::Stuck,
+            priority: 100,
+            reason: Some("not in sync".into()),
+            wait_reason: Some("stuck: 12 attempts succeeded, and the goal still returns it".into()),
+            opened_at: 0,
+            tries: 1,
+            ineffective: 12,
+            next_at: 0,
+            progress: None,
+        };
+        let attempt = AttemptRow {
+            id: 9,
+            goal: "replicas-match".into(),
+            subject: "replica:1:2".into(),
+            repair: "resync".into(),
+            step: "resync".into(),
+            number: 13,
+            state: "succeeded".into(),
+            source: Some("fs-1".into()),
+            destination: Some("fs-2".into()),
+            worker: None,
+            bytes: 0,
+            queued_at: 0,
+            started_at: Some(0),
+            finished_at: Some(30_000),
+            message: Some("2 references changed".into()),
+        };
+        let evidence = serde_json::json!({ "version": 4 });
+        let timeline =
+            FindingDetails { now: 60_000, open: Some(row), closed: None, evidence, attempts: vec![attempt] };
+        insta::assert_snapshot!(render(&timeline), @"\n        FINDING     7 of goal replicas-match: a/b@fs-2\n        REASON      not in sync\n        OPENED      1970-01-01 00:00:00Z (1m00s ago)\n        REPAIR      resync, stuck, priority 100\n        WAITS FOR   stuck: 12 attempts succeeded, and the goal still returns it\n        RETRIES     1 failed, 12 without effect\n        EVIDENCE\n          version = 4\n        ATTEMPTS    1 attempt, latest first\n          #13 resync succeeded fs-1 → fs-2, 30s ago: 2 references changed\n        ");
+    }
+}

@@ -1,0 +1,121 @@
+//! Background scan that verifies the candidate set is complete. Advances the batch, checks a goal's
+//! findings in it for drift, and recounts the populations.
+
+use super::metrics::add;
+use super::{ControllerContext, millis};
+use crate::database::candidates::background_scan::{self, ScanBatch};
+use crate::database::candidates::populations;
+use crate::goal::Goal;
+use crate::model::humanize::format_count;
+use crate::model::finding::Subject;
+use crate::model::id::EvaluationId;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Maximum violations of one evaluation to recheck. Only widespread drift exceeds this.
+const MAX_RECHECKS: i64 = 100;
+
+/// Limit for the drift check, which delays the goal's next evaluation.
+const DRIFT_CHECK_TIMEOUT: Duration = Duration::from_secs(15);
+
+/// Advances to the next batch when it is due and reports corrected counters. A failure is retried
+/// at the next refresh.
+pub(super) async fn advance(shared: &ControllerContext) {
+    let (size, period) = (shared.settings.scan_batch_size, millis(shared.settings.scan_period));
+    if size == 0 {
+        return;
+    }
+    match background_scan::advance(&shared.database, size, period).await {
+        Ok(None) => {}
+        Ok(Some(batch)) => {
+            mended(shared, batch.corrected, "repositories", Some(batch));
+            if batch.after == 0 {
+                shared.scan_pass_started.notify_one();
+            }
+        }
+        Err(error) => {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "failed to advance the background scan");
+        }
+    }
+}
+
+/// Recounts the populations each time this controller starts a scan pass, until stopped. Runs
+/// separately because it would delay goals by minutes. A failure is retried on the next pass.
+pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken) {
+    let db = &shared.database;
+    let recount = async || {
+        shared.scan_pass_started.notified().await;
+        populations::correct_all(db, &populations::count(db).await?).await
+    };
+    while let Some(result) = stop.run_until_cancelled(recount()).await {
+        match result {
+            Ok(corrected) => mended(&shared, corrected, "the fleet", None),
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "background scan failed to count populations");
+            }
+        }
+    }
+}
+
+fn mended(shared: &ControllerContext, mended: i64, scope: &str, slice: Option<ScanBatch>) {
+    if mended == 0 {
+        return;
+    }
+    add(&shared.metrics.drift, mended.unsigned_abs());
+    tracing::warn!(
+        target: "trued::event",
+        kind = "audit.mended", mended, after = slice.map(|batch| batch.after), until = slice.map(|batch| batch.until),
+        "corrected {} of {scope}", format_count(mended, "count"),
+    );
+}
+
+/// Reports findings opened by `evaluation` that the candidate set alone would have missed.
+pub(super) async fn check_drift(shared: &ControllerContext, goal: &Goal, evaluation: EvaluationId) {
+    let Ok(result) = tokio::time::timeout(DRIFT_CHECK_TIMEOUT, find_drift(shared, goal, evaluation)).await else {
+        tracing::warn!(goal.name, "drift check timed out; skipping it for this evaluation");
+        return;
+    };
+    match result {
+        Ok(None) => {}
+        Ok(Some((found, example))) => {
+            add(&shared.metrics.drift, found);
+            tracing::warn!(
+                target: "trued::event",
+                kind = "audit.drift", goal = goal.name, found, example = %example,
+                "{} of {} found outside its scope, including {example}: check that `scope: suspects` is correct",
+                format_count(found, "exception"), goal.name,
+            );
+        }
+        Err(error) => {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, goal.name, "drift check failed");
+        }
+    }
+}
+
+/// Returns the number of missed violations and one example. Each is rechecked to exclude those
+/// fixed in the meantime.
+async fn find_drift(
+    shared: &ControllerContext,
+    goal: &Goal,
+    evaluation: EvaluationId,
+) -> crate::database::Result<Option<(u64, Subject)>> {
+    let db = &shared.database;
+    let batch = background_scan::current_batch(db).await?;
+    let skips_single_fault = goal.query.words.iter().any(|word| word == "slight");
+    let mut found = background_scan::missed(db, &goal.name, evaluation, batch, skips_single_fault, MAX_RECHECKS).await?;
+    let mut confirmed = Vec::with_capacity(found.len());
+    for subject in found.drain(..) {
+        // As elsewhere, a failed recheck means that the violation still applies.
+        if shared.source.recheck(goal, &subject).await.unwrap_or(true) {
+            confirmed.push(subject);
+        }
+    }
+    let ids: Vec<i64> = confirmed.iter().filter_map(|one| one.repository().map(|id| id.0)).collect();
+    let Some(example) = confirmed.into_iter().next() else { return Ok(None) };
+    background_scan::record(db, &ids).await?;
+    Ok(Some((ids.len() as u64, example)))
+}

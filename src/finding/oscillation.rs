@@ -1,0 +1,80 @@
+//! Detects goals that revert each other on a repository: remove, add, remove. No I/O.
+//!
+//! Each repair succeeds, so nothing counts as ineffective or backs off, and only the sequence
+//! reveals the problem. A flapping fileserver produces the same sequence. Only removals are
+//! therefore blocked: that leaves a surplus replica, whereas blocking an addition would leave too
+//! few.
+
+/// How a repair changes a repository's replica count.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ChangeDirection {
+    /// Adds a replica.
+    Adds,
+    /// Removes a replica.
+    Removes,
+}
+
+impl ChangeDirection {
+    /// Returns the direction of a step. Takes a string because history may contain steps from a
+    /// newer version. A move has no direction, since it leaves the count unchanged.
+    #[must_use]
+    pub fn of(step: &str) -> Option<Self> {
+        match step {
+            "replicate" => Some(Self::Adds),
+            "remove" => Some(Self::Removes),
+            _ => None,
+        }
+    }
+}
+
+/// A successful attempt that changed the replica count.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReplicaCountChange {
+    /// The attempt's goal.
+    pub goal: String,
+    /// Whether a replica was added or removed.
+    pub direction: ChangeDirection,
+}
+
+/// Returns the goal that reverted the removal that `goal` is about to repeat. Takes the
+/// repository's changes, oldest first.
+#[must_use]
+pub fn reverted_by<'a>(goal: &str, history: &'a [ReplicaCountChange]) -> Option<&'a str> {
+    let [.., first, second] = history else { return None };
+    let repeats = first.goal == goal && first.direction == ChangeDirection::Removes;
+    let reverted = second.goal != goal && second.direction == ChangeDirection::Adds;
+    (repeats && reverted).then_some(second.goal.as_str())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use ChangeDirection::{Adds, Removes};
+
+    fn change(goal: &str, direction: ChangeDirection) -> ReplicaCountChange {
+        ReplicaCountChange { goal: goal.into(), direction }
+    }
+
+    #[test]
+    fn detects_remove_add_remove_by_two_goals() {
+        let history = [change("suffice", Adds), change("excess", Removes), change("suffice", Adds)];
+        assert_eq!(reverted_by("excess", &history), Some("suffice"));
+        assert_eq!(reverted_by("racks", &history), None, "another goal removes for its own reason");
+        assert_eq!(reverted_by("excess", &history[..1]), None, "nothing has been removed yet");
+    }
+
+    #[test]
+    fn never_blocks_additions() {
+        let history = [change("suffice", Adds), change("excess", Removes)];
+        assert_eq!(reverted_by("suffice", &history), None);
+    }
+
+    #[test]
+    fn ignores_repeated_changes_in_one_direction() {
+        assert_eq!(reverted_by("excess", &[]), None);
+        let lost_again = [change("suffice", Adds), change("suffice", Adds)];
+        assert_eq!(reverted_by("excess", &lost_again), None);
+        let scaled_down = [change("excess", Removes), change("excess", Removes)];
+        assert_eq!(reverted_by("excess", &scaled_down), None);
+    }
+}

@@ -1,0 +1,112 @@
+//! Fleet events that operators are notified of immediately.
+
+use super::Millis;
+use crate::words;
+use serde::Serialize;
+
+words!(
+    /// The kinds of event that a webhook can deliver.
+    FleetEventKind, "event" {
+        /// An evaluation returned new subjects.
+        FindingOpened = "finding-opened",
+        /// An evaluation stopped returning some subjects.
+        FindingClosed = "finding-closed",
+        /// A circuit breaker tripped or reset.
+        CircuitBreaker = "brake",
+        /// A finding needs operator intervention.
+        Stuck = "stuck",
+        /// A draining fileserver is now empty and idle.
+        DrainDone = "drain-done",
+    }
+);
+
+/// A fleet event, as delivered to webhooks.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct FleetEvent {
+    /// Event kind.
+    pub event: FleetEventKind,
+    /// Event time by the database clock.
+    pub at: Millis,
+    /// Human-readable message, shown by chat services.
+    pub text: String,
+    /// The related goal, if any.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub goal: Option<String>,
+    /// Number of findings.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub count: Option<i64>,
+    /// The first few findings.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub findings: Vec<EventFinding>,
+    /// Name of the circuit breaker or fileserver.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub name: Option<String>,
+    /// Whether the circuit breaker is tripped.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tripped: Option<bool>,
+}
+
+impl FleetEvent {
+    /// Creates an event with no optional fields.
+    #[must_use]
+    pub fn new(event: FleetEventKind, at: Millis, text: &str) -> Self {
+        Self {
+            event,
+            at,
+            text: sanitize_for_chat(text),
+            goal: None,
+            count: None,
+            findings: Vec::new(),
+            name: None,
+            tripped: None,
+        }
+    }
+}
+
+/// Maximum message length in characters. Names in a message can be long.
+const MAX_MESSAGE_CHARS: usize = 1_000;
+
+/// Neutralizes chat markup, because a repository may be named `<!channel>`.
+fn sanitize_for_chat(text: &str) -> String {
+    // Bidirectional overrides.
+    let is_bidi_override = |ch: char| matches!(ch, '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}');
+    let neutralize = |ch: char| match ch {
+        '<' => '‹',
+        '>' => '›',
+        '@' => '＠',
+        '[' => '［',
+        ']' => '］',
+        '`' => '\'',
+        ch if ch.is_control() || is_bidi_override(ch) => ' ',
+        ch => ch,
+    };
+    text.chars().take(MAX_MESSAGE_CHARS).map(neutralize).collect()
+}
+
+/// Summary of a finding in an event.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct EventFinding {
+    /// Finding ID.
+    pub id: i64,
+    /// The finding's subject.
+    pub subject: String,
+    /// Repository name.
+    pub repository: Option<String>,
+    /// Fileserver name.
+    pub fileserver: Option<String>,
+    /// The reason given by the goal.
+    pub reason: Option<String>,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn neutralizes_chat_mentions_and_links() {
+        let text = "<!channel> @all [x](http://y)\n\u{1b}[31m";
+        let event = FleetEvent::new(FleetEventKind::Stuck, 0, text);
+        assert_eq!(event.text, "‹!channel› ＠all ［x］(http://y)  ［31m");
+        assert_eq!(FleetEvent::new(FleetEventKind::Stuck, 0, &"x".repeat(1 << 20)).text.len(), MAX_MESSAGE_CHARS);
+    }
+}

@@ -1,0 +1,414 @@
+//! Redis transport for notifications and triggers between processes.
+//!
+//! Each fleet uses a list of attempt IDs, capped at the window size, from which idle workers pop,
+//! and a channel that carries dispatch and evaluation triggers to controllers. Messages may be
+//! flushed, lost, duplicated or late. Senders and receivers reconnect with capped, jittered backoff
+//! and block no other work: a process that cannot reach Redis polls the database.
+//!
+//! The blocking pop uses a dedicated connection without a response timeout. A timeout would fire
+//! during the wait and leave the connection unusable.
+
+use super::outbox::{OutboxBatch, Outbox};
+use super::{ReconcileTrigger, AttemptNotifier, EvaluationRequest};
+use crate::model::rng::Rng;
+use futures::StreamExt as _;
+use redis::aio::MultiplexedConnection;
+use redis::{
+    AsyncConnectionConfig, Client, ConnectionInfo, IntoConnectionInfo as _, RedisError, RedisResult,
+};
+use std::collections::BTreeSet;
+use std::path::PathBuf;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Timeout for connecting and for non-blocking commands.
+const TIMEOUT: Duration = Duration::from_secs(2);
+/// Timeout of a blocking pop in seconds. A dead peer is detected after twice this time.
+const POP_SECONDS: u64 = 5;
+/// Extra IDs to drain per wakeup. The worker claims all it can anyway, so they would only cause
+/// useless wakeups.
+const POP_BATCH: usize = 255;
+/// Minimum interval between batches, which limits the send rate of a busy process.
+const BATCH_INTERVAL: Duration = Duration::from_millis(10);
+/// Interval between health checks while there is nothing to send.
+const HEALTH_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// Expiry of the list in seconds, so that the list of a decommissioned fleet is deleted.
+const LIST_TTL_SECONDS: i64 = 3_600;
+/// Keyword that precedes the goal names in a channel message. The wildcard is not a valid goal
+/// name.
+const EVALUATE: &str = "evaluate";
+const ALL: &str = "*";
+/// Initial backoff after a failure.
+const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
+const MAX_BACKOFF: Duration = Duration::from_secs(4);
+
+/// Redis connection settings.
+#[derive(Debug, Clone, Default)]
+pub struct RedisSettings {
+    /// `redis://…`, or `rediss://…` for TLS.
+    pub url: String,
+    /// File that contains the password. Read on every connect.
+    pub password_file: Option<PathBuf>,
+    /// Maximum number of IDs in the list.
+    pub window: usize,
+}
+
+/// An error in configuring or using Redis.
+#[derive(Debug, thiserror::Error)]
+pub enum RedisTransportError {
+    /// The URL is invalid.
+    #[error("invalid Redis URL: {0}")]
+    Url(String),
+    /// The password file cannot be read.
+    #[error("cannot read the Redis password from {path}: {reason}")]
+    Password {
+        /// Path of the password file.
+        path: PathBuf,
+        /// The I/O error message.
+        reason: String,
+    },
+    /// Redis or the network returned an error.
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+impl From<RedisError> for RedisTransportError {
+    fn from(error: RedisError) -> Self {
+        Self::Unavailable(error.to_string())
+    }
+}
+
+/// The Redis transport of one process. Clones share the outbox.
+#[derive(Clone)]
+pub struct RedisTransport {
+    info: ConnectionInfo,
+    password_file: Option<PathBuf>,
+    list: String,
+    channel: String,
+    /// Random ID used to ignore this process's own triggers.
+    sender: String,
+    outbox: Outbox,
+    rng: Arc<Rng>,
+}
+
+impl RedisTransport {
+    /// Validates the settings without connecting.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid or the password file cannot be read.
+    pub fn new(settings: &RedisSettings, fleet: &str, rng: Arc<Rng>) -> Result<Self, RedisTransportError> {
+        let invalid = |error: RedisError| RedisTransportError::Url(error.to_string());
+        let redis = Self {
+            info: settings.url.as_str().into_connection_info().map_err(invalid)?,
+            password_file: settings.password_file.clone(),
+            list: format!("trued:{fleet}:reminders"),
+            channel: format!("trued:{fleet}:nudges"),
+            sender: format!("{:016x}", rng.next()),
+            outbox: Outbox::new(settings.window),
+            rng,
+        };
+        redis.client()?;
+        Ok(redis)
+    }
+
+    /// Checks once that Redis accepts writes.
+    ///
+    /// # Errors
+    /// Returns the Redis or network error.
+    pub async fn check_writable(&self) -> Result<(), RedisTransportError> {
+        let mut connection = self.connect(Some(TIMEOUT)).await?;
+        Ok(self.deliver(&mut connection, OutboxBatch::default()).await?)
+    }
+
+    /// Returns the outbox that this transport sends from.
+    #[must_use]
+    pub fn outbox(&self) -> &Outbox {
+        &self.outbox
+    }
+
+    /// Sends the outbox's contents and monitors Redis until `stop` is cancelled.
+    pub async fn send(self, stop: CancellationToken) {
+        let mut failures = 0;
+        while !stop.is_cancelled() {
+            let ended = tokio::select! {
+                () = stop.cancelled() => return,
+                ended = self.send_until_error(&mut failures) => ended,
+            };
+            if self.outbox.mark_down(&ended.to_string()) {
+                tracing::warn!(error = %ended, "Redis is unavailable; workers fall back to polling the database");
+            }
+            self.backoff(&mut failures, &stop).await;
+        }
+    }
+
+    async fn send_until_error(&self, failures: &mut u32) -> RedisTransportError {
+        let mut connection = match self.connect(Some(TIMEOUT)).await {
+            Ok(connection) => connection,
+            Err(failure) => return failure,
+        };
+        loop {
+            let batch = tokio::time::timeout(HEALTH_CHECK_INTERVAL, self.outbox.take()).await.unwrap_or_default();
+            let count = batch.ids.len();
+            if let Err(error) = self.deliver(&mut connection, batch).await {
+                self.outbox.count(0, count);
+                return error.into();
+            }
+            self.outbox.count(count, 0);
+            *failures = 0;
+            if self.outbox.mark_up() {
+                tracing::info!("connected to Redis");
+            }
+            tokio::time::sleep(BATCH_INTERVAL).await;
+        }
+    }
+
+    /// Sends a batch. An empty batch only checks that Redis accepts writes.
+    async fn deliver(&self, connection: &mut MultiplexedConnection, batch: OutboxBatch) -> RedisResult<()> {
+        let mut pipe = redis::pipe();
+        let trigger_messages = trigger_messages(&self.sender, &batch);
+        if !batch.ids.is_empty() {
+            let window = isize::try_from(self.outbox.window()).unwrap_or(isize::MAX);
+            pipe.cmd("RPUSH").arg(&self.list).arg(Vec::from(batch.ids)).ignore();
+            pipe.cmd("LTRIM").arg(&self.list).arg(-window).arg(-1).ignore();
+            pipe.cmd("EXPIRE").arg(&self.list).arg(LIST_TTL_SECONDS).ignore();
+        } else if trigger_messages.is_empty() {
+            pipe.cmd("SET").arg(format!("{}:alive", self.list)).arg(1).arg("EX").arg(60).ignore();
+        }
+        for trigger in trigger_messages {
+            pipe.cmd("PUBLISH").arg(&self.channel).arg(trigger).ignore();
+        }
+        pipe.query_async(connection).await
+    }
+
+    /// Pops IDs while a local worker is idle and wakes the workers, until `stop` is cancelled.
+    pub async fn receive_notifications(self, notifications: AttemptNotifier, stop: CancellationToken) {
+        let mut failures = 0;
+        while !stop.is_cancelled() {
+            let ended = tokio::select! {
+                () = stop.cancelled() => return,
+                ended = self.pop_until_error(&notifications, &mut failures) => ended,
+            };
+            tracing::debug!(error = %ended, "cannot receive notifications from other processes");
+            self.backoff(&mut failures, &stop).await;
+        }
+    }
+
+    async fn pop_until_error(&self, notifications: &AttemptNotifier, failures: &mut u32) -> RedisTransportError {
+        let mut connection = match self.connect(None).await {
+            Ok(connection) => connection,
+            Err(failure) => return failure,
+        };
+        loop {
+            // A busy worker leaves the notification to an idle one.
+            notifications.wait_for_idle_listener().await;
+            let popped =
+                tokio::time::timeout(2 * Duration::from_secs(POP_SECONDS), self.pop(&mut connection)).await;
+            match popped {
+                Ok(Ok(true)) => notifications.wake_from_remote(),
+                Ok(Ok(false)) => {}
+                Ok(Err(error)) => return error.into(),
+                Err(_) => return RedisTransportError::Unavailable("blocking pop timed out".to_owned()),
+            }
+            *failures = 0;
+        }
+    }
+
+    async fn pop(&self, connection: &mut MultiplexedConnection) -> RedisResult<bool> {
+        let first: Option<(String, i64)> =
+            redis::cmd("BLPOP").arg(&self.list).arg(POP_SECONDS).query_async(connection).await?;
+        if first.is_none() {
+            return Ok(false);
+        }
+        let _: Option<Vec<i64>> =
+            redis::cmd("LPOP").arg(&self.list).arg(POP_BATCH).query_async(connection).await?;
+        Ok(true)
+    }
+
+    /// Relays dispatch and evaluation triggers from other processes to the local controller, until
+    /// `stop` is cancelled.
+    pub async fn receive_triggers(self, trigger: ReconcileTrigger, stop: CancellationToken) {
+        let mut failures = 0;
+        while !stop.is_cancelled() {
+            let ended = tokio::select! {
+                () = stop.cancelled() => return,
+                ended = self.listen_until_error(&trigger, &mut failures) => ended,
+            };
+            tracing::debug!(error = %ended, "cannot receive triggers from other processes");
+            self.backoff(&mut failures, &stop).await;
+        }
+    }
+
+    async fn listen_until_error(&self, trigger: &ReconcileTrigger, failures: &mut u32) -> RedisTransportError {
+        let timed_out = || RedisTransportError::Unavailable("trigger subscription timed out".to_owned());
+        let connecting = async {
+            let mut connection = self.client()?.get_async_pubsub().await?;
+            connection.subscribe(&self.channel).await?;
+            Ok::<_, RedisTransportError>(connection)
+        };
+        let connection = match tokio::time::timeout(TIMEOUT, connecting).await {
+            Ok(Ok(connection)) => connection,
+            Ok(Err(failure)) => return failure,
+            Err(_) => return timed_out(),
+        };
+        let (mut sink, mut messages) = connection.split();
+        loop {
+            match tokio::time::timeout(Duration::from_secs(POP_SECONDS), messages.next()).await {
+                Ok(Some(message)) => {
+                    if let Ok(text) = message.get_payload::<String>() {
+                        handle_message(trigger, &text, &self.sender);
+                    }
+                }
+                Ok(None) => return RedisTransportError::Unavailable("Redis closed the connection".to_owned()),
+                Err(_) => match tokio::time::timeout(TIMEOUT, sink.ping::<redis::Value>()).await {
+                    Ok(Ok(_)) => {}
+                    Ok(Err(error)) => return error.into(),
+                    Err(_) => return timed_out(),
+                },
+            }
+            *failures = 0;
+        }
+    }
+
+    async fn connect(&self, response_timeout: Option<Duration>) -> Result<MultiplexedConnection, RedisTransportError> {
+        let config = AsyncConnectionConfig::new()
+            .set_connection_timeout(Some(TIMEOUT))
+            .set_response_timeout(response_timeout);
+        Ok(self.client()?.get_multiplexed_async_connection_with_config(&config).await?)
+    }
+
+    fn client(&self) -> Result<Client, RedisTransportError> {
+        let mut info = self.info.clone();
+        if let Some(path) = &self.password_file {
+            let text = std::fs::read_to_string(path)
+                .map_err(|error| RedisTransportError::Password { path: path.clone(), reason: error.to_string() })?;
+            // A service manager passes an empty file if no password is set.
+            let password = text.trim_end_matches(['\r', '\n']);
+            if !password.is_empty() {
+                let settings = info.redis_settings().clone().set_password(password);
+                info = info.set_redis_settings(settings);
+            }
+        }
+        Client::open(info).map_err(|error| RedisTransportError::Url(error.to_string()))
+    }
+
+    async fn backoff(&self, failures: &mut u32, stop: &CancellationToken) {
+        let backoff = MAX_BACKOFF.min(INITIAL_BACKOFF * (1 << (*failures).min(6)));
+        *failures += 1;
+        tokio::select! {
+            () = stop.cancelled() => {}
+            () = tokio::time::sleep(self.rng.jitter(backoff)) => {}
+        }
+    }
+}
+
+/// Encodes triggers as channel messages. Each is the sender ID, followed by the goals to evaluate
+/// or by nothing for a dispatch round. An older version reads an evaluation message as a dispatch
+/// trigger, which is harmless.
+fn trigger_messages(sender: &str, batch: &OutboxBatch) -> Vec<String> {
+    let mut lines: Vec<String> = batch.dispatch.then(|| sender.to_owned()).into_iter().collect();
+    if batch.evaluate.all {
+        lines.push(format!("{sender} {EVALUATE} {ALL}"));
+    } else if !batch.evaluate.goals.is_empty() {
+        let goals: Vec<&str> = batch.evaluate.goals.iter().map(String::as_str).collect();
+        lines.push(format!("{sender} {EVALUATE} {}", goals.join(" ")));
+    }
+    lines
+}
+
+/// Fires the local trigger for a message from another process.
+fn handle_message(trigger: &ReconcileTrigger, line: &str, own_id: &str) {
+    let mut fields = line.split(' ');
+    match (fields.next(), fields.next()) {
+        (Some(sender), _) if sender == own_id => {}
+        (_, Some(EVALUATE)) => {
+            let goals: BTreeSet<String> = fields.map(str::to_owned).collect();
+            trigger.evaluate_locally(&EvaluationRequest { all: goals.contains(ALL), goals });
+        }
+        _ => trigger.dispatch_locally(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn settings(url: &str) -> RedisSettings {
+        RedisSettings { url: url.to_owned(), password_file: None, window: 10 }
+    }
+
+    fn redis(settings: &RedisSettings) -> Result<RedisTransport, RedisTransportError> {
+        RedisTransport::new(settings, "fleet", Arc::new(Rng::new(1)))
+    }
+
+    #[test]
+    fn rejects_invalid_url() {
+        assert!(redis(&settings("redis://127.0.0.1:1/0")).is_ok());
+        assert!(redis(&settings("rediss://127.0.0.1:1")).is_ok(), "TLS is built in");
+        for invalid in ["http://127.0.0.1", "redis://", "redis"] {
+            assert!(matches!(redis(&settings(invalid)), Err(RedisTransportError::Url(_))), "{invalid}");
+        }
+    }
+
+    #[test]
+    fn reads_password_file_without_trailing_newline() {
+        let directory = tempfile::tempdir().unwrap();
+        let path = directory.path().join("password");
+        let with = RedisSettings { password_file: Some(path.clone()), ..settings("redis://127.0.0.1:1") };
+        assert!(matches!(redis(&with), Err(RedisTransportError::Password { .. })));
+        std::fs::write(&path, "se cret\n").unwrap();
+        let client = redis(&with).unwrap().client().unwrap();
+        let settings = client.get_connection_info().redis_settings();
+        assert_eq!(settings.password(), Some("se cret"));
+        std::fs::write(&path, "\n").unwrap();
+        let client = redis(&with).unwrap().client().unwrap();
+        assert_eq!(client.get_connection_info().redis_settings().password(), None);
+    }
+
+    #[tokio::test]
+    async fn triggers_reach_other_processes_only() {
+        use futures::FutureExt as _;
+        let names = |names: &[&str]| names.iter().map(|name| (*name).to_owned()).collect();
+        let some = OutboxBatch {
+            dispatch: true,
+            evaluate: EvaluationRequest { all: false, goals: names(&["a", "b"]) },
+            ..OutboxBatch::default()
+        };
+        let lines = trigger_messages("me", &some);
+        let trigger = ReconcileTrigger::new();
+        let deliver_all = |trigger: &ReconcileTrigger, lines: &[String], own_id: &str| {
+            for line in lines {
+                handle_message(trigger, line, own_id);
+            }
+        };
+        deliver_all(&trigger, &lines, "me");
+        assert!(trigger.next_evaluation_request().now_or_never().is_none() && trigger.dispatch_requested().now_or_never().is_none());
+        deliver_all(&trigger, &lines, "you");
+        assert!(trigger.dispatch_requested().now_or_never().is_some());
+        let requested = trigger.next_evaluation_request().now_or_never().unwrap();
+        assert!(requested.includes("a") && requested.includes("b") && !requested.includes("c"));
+        let all = OutboxBatch { evaluate: EvaluationRequest { all: true, ..EvaluationRequest::default() }, ..OutboxBatch::default() };
+        deliver_all(&trigger, &trigger_messages("me", &all), "you");
+        assert!(trigger.next_evaluation_request().now_or_never().unwrap().all);
+        assert!(trigger.dispatch_requested().now_or_never().is_none());
+    }
+
+    // Notifying never blocks: the outbox accepts messages and reports that the transport is down.
+    #[tokio::test]
+    async fn unreachable_redis_is_reported_with_reason() {
+        let redis = redis(&settings("redis://127.0.0.1:1")).unwrap();
+        let (outbox, stop) = (redis.outbox().clone(), CancellationToken::new());
+        let notifications = AttemptNotifier::with_outbox(Some(outbox.clone()));
+        notifications.notify(&[crate::model::id::AttemptId(7)]);
+        let sending = redis.send(stop.clone());
+        let reported = async {
+            while !matches!(outbox.transport_status(), super::super::TransportStatus::Down { .. }) {
+                tokio::task::yield_now().await;
+            }
+            stop.cancel();
+        };
+        tokio::time::timeout(Duration::from_secs(10), async { tokio::join!(sending, reported) }).await.unwrap();
+        let super::super::TransportStatus::Down { reason, .. } = outbox.transport_status() else { panic!() };
+        assert!(reason.contains("refused"), "{reason}");
+    }
+}

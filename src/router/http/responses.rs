@@ -1,0 +1,103 @@
+//! HTTP responses. Errors are short plain text, which git prints after `remote:`.
+
+use crate::model::wire::read::ReadService;
+use axum::body::Body;
+use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
+use axum::response::{IntoResponse as _, Response};
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// The kind of Git response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum GitResponseKind {
+    /// A ref advertisement, or the capabilities of protocol v2.
+    Advertisement,
+    /// The result of a service request.
+    Result(ReadService),
+}
+
+/// Wraps git's output in a non-cacheable response.
+#[must_use]
+pub fn git(kind: GitResponseKind, body: Body) -> Response {
+    let kind = match kind {
+        GitResponseKind::Advertisement => "application/x-git-upload-pack-advertisement",
+        GitResponseKind::Result(service) => service.result_type(),
+    };
+    let headers = [
+        (header::CONTENT_TYPE, kind),
+        (header::CACHE_CONTROL, "no-cache, max-age=0, must-revalidate"),
+        (header::PRAGMA, "no-cache"),
+        (header::EXPIRES, "Fri, 01 Jan 1980 00:00:00 GMT"),
+    ];
+    (headers, body).into_response()
+}
+
+fn text(status: StatusCode, body_text: &str) -> Response {
+    let headers = [(header::CONTENT_TYPE, "text/plain; charset=utf-8"), (header::CACHE_CONTROL, "no-cache")];
+    (status, headers, format!("{body_text}\n")).into_response()
+}
+
+/// Returns 404, for a repository that is missing or hidden from the client.
+#[must_use]
+pub fn not_found() -> Response {
+    text(StatusCode::NOT_FOUND, "repository not found")
+}
+
+/// Redirects the `info/refs` request at `uri` to the repository's current `name` (HTTP 301, not
+/// cacheable).
+#[must_use]
+pub fn renamed(uri: &Uri, name: &str) -> Response {
+    const ESCAPED: &AsciiSet = &NON_ALPHANUMERIC.remove(b'/').remove(b'-').remove(b'_').remove(b'.');
+    // A relative location keeps the scheme, host and path prefix of a proxy. `.git` is not
+    // appended, because `NAME.git` may be another repository.
+    let root = "../".repeat(uri.path().matches('/').count().saturating_sub(1));
+    let (path, query) = (utf8_percent_encode(name, ESCAPED), uri.query().unwrap_or_default());
+    let message = text(StatusCode::MOVED_PERMANENTLY, &format!("repository was renamed to {name}"));
+    ([(header::LOCATION, format!("{root}{path}/info/refs?{query}"))], message).into_response()
+}
+
+/// Returns 401 with a Basic challenge, for missing or unknown credentials.
+#[must_use]
+pub fn unauthorized() -> Response {
+    let mut response = text(StatusCode::UNAUTHORIZED, "authentication required");
+    let realm = HeaderValue::from_static("Basic realm=\"git\", charset=\"UTF-8\"");
+    response.headers_mut().insert(header::WWW_AUTHENTICATE, realm);
+    response
+}
+
+/// Returns 403 with a message.
+#[must_use]
+pub fn forbidden(message: &str) -> Response {
+    text(StatusCode::FORBIDDEN, message)
+}
+
+/// Returns 400 with a message.
+#[must_use]
+pub fn bad_request(message: &str) -> Response {
+    text(StatusCode::BAD_REQUEST, message)
+}
+
+/// Returns 415, for an unsupported content encoding.
+#[must_use]
+pub fn unsupported(message: &str) -> Response {
+    text(StatusCode::UNSUPPORTED_MEDIA_TYPE, message)
+}
+
+/// Returns 503 with `Retry-After` set to `seconds`.
+#[must_use]
+pub fn unavailable(message: &str, seconds: u16) -> Response {
+    let mut response = text(StatusCode::SERVICE_UNAVAILABLE, message);
+    response.headers_mut().insert(header::RETRY_AFTER, HeaderValue::from(seconds));
+    response
+}
+
+/// Returns 405 with an `Allow` header.
+#[must_use]
+pub fn method_not_allowed(allowed: &Method) -> Response {
+    let mut response = text(StatusCode::METHOD_NOT_ALLOWED, "method not allowed");
+    if let Ok(allowed) =
+        HeaderValue::from_str(if allowed == Method::GET { "GET, HEAD" } else { allowed.as_str() })
+    {
+        response.headers_mut().insert(header::ALLOW, allowed);
+    }
+    response
+}

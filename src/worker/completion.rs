@@ -1,0 +1,260 @@
+//! Records the outcome of an attempt: its event, the retry backoff and any source replica to
+//! verify.
+
+use super::outcome::StepOutcome;
+use super::{Worker, millis};
+use crate::database::{attempts, fileservers, findings, inventory, pushes, replicas, repositories, maintenance};
+use crate::model::Millis;
+use crate::model::attempt::{Attempt, AttemptEvent, AttemptOutcome, Step};
+use crate::model::rng::Rng;
+use crate::model::finding::Subject;
+use crate::model::grant::Endpoint;
+use crate::model::id::{FileserverId, RepositoryId};
+use crate::repair::file::RetryPolicy;
+use crate::telemetry::traces;
+use std::time::Duration;
+
+/// Maximum number of tries to write an outcome. After that the lease expires and the goal is
+/// evaluated again.
+const MAX_WRITE_ATTEMPTS: u32 = 6;
+
+/// Whether the new replica's row is kept. It is kept if the transfer finished, or was interrupted
+/// through no fault of the destination and can resume. A later attempt with another destination
+/// deletes the row.
+const fn keeps_replica_row(event: AttemptEvent, blame: Option<FileserverId>) -> bool {
+    match event {
+        AttemptEvent::Succeed | AttemptEvent::Cancel => true,
+        _ => blame.is_some(),
+    }
+}
+
+/// Returns the retry delay after `failures` failed attempts. Uses full jitter with a one-second
+/// floor, because an immediate retry would hit the same failure.
+fn failure_backoff(retry: Option<RetryPolicy>, failures: i32, rng: &Rng) -> Millis {
+    let ceiling = retry.map_or(30_000, |retry| retry.ceiling(failures));
+    rng.up_to(ceiling).max(1_000.min(ceiling))
+}
+
+impl Worker {
+    /// Records an outcome if this worker still owns the attempt.
+    pub(super) async fn record_outcome(&self, attempt: &Attempt, outcome: StepOutcome, elapsed: Duration) {
+        let (outcome, epochs_raised) = self.resolve_epoch_conflict(attempt, outcome).await;
+        let is_bad_source = matches!(outcome, StepOutcome::BadSource { .. });
+        let (event, message, bytes, blame) = match outcome {
+            StepOutcome::Succeeded { message, bytes } => (AttemptEvent::Succeed, message, bytes, None),
+            StepOutcome::Failed { message, blame } | StepOutcome::BadSource { message, blame } => {
+                (AttemptEvent::Fail, message, 0, blame)
+            }
+            StepOutcome::Stale(message) => (AttemptEvent::MarkStale, message, 0, None),
+            StepOutcome::Unavailable(message) => (AttemptEvent::Cancel, message, 0, None),
+            StepOutcome::ConcurrentPush => {
+                (AttemptEvent::Cancel, "a push is still in progress".to_owned(), 0, None)
+            }
+            StepOutcome::Requeue => return self.requeue(attempt).await,
+            StepOutcome::NotOwned(reason) | StepOutcome::StaleEpoch(reason) => {
+                tracing::warn!(reason, "attempt no longer owned; result discarded");
+                return;
+            }
+        };
+        if event == AttemptEvent::Fail {
+            traces::failed(&message);
+        }
+        if let (Some(source), Some(repository)) = (blame, attempt.plan.repository_id) {
+            self.flag_source(repository, source, is_bad_source).await;
+        }
+        if attempt.plan.step.creates_replica() && !keeps_replica_row(event, blame) {
+            self.abandon_replica(attempt).await;
+        }
+        let ending = AttemptOutcome { event, message, bytes, blame };
+        // Raising the epochs removed the cause of the failure, so the retry does not need to wait.
+        let backoff = if epochs_raised { 0 } else { self.backoff(attempt, event).await };
+        if self.write_result(attempt, &ending, backoff).await {
+            // The attempt no longer counts against the concurrency limits.
+            self.trigger.dispatch();
+            if event == AttemptEvent::Succeed {
+                self.metrics.succeeded(&attempt.repair, attempt.id.0, elapsed);
+            }
+            self.log_completion(attempt, &ending, elapsed).await;
+        }
+    }
+
+    /// Resolves an agent's rejection of the attempt's epoch. If the database confirms that the
+    /// attempt was superseded, the result is discarded. Otherwise the agent is ahead of the
+    /// database, and the next claim gets a higher epoch. Also returns whether the database's epochs
+    /// were raised.
+    async fn resolve_epoch_conflict(&self, attempt: &Attempt, outcome: StepOutcome) -> (StepOutcome, bool) {
+        let StepOutcome::StaleEpoch(message) = outcome else { return (outcome, false) };
+        if !matches!(attempts::is_lease_valid(&self.database, attempt.id, attempt.epoch).await, Ok(true)) {
+            return (StepOutcome::NotOwned(message), false);
+        }
+        let mut raised = false;
+        for fileserver in [attempt.plan.destination_id, attempt.plan.source_id].into_iter().flatten() {
+            raised |= self.raise_epoch(attempt, fileserver).await;
+        }
+        (StepOutcome::failed(message), raised)
+    }
+
+    /// Raises the repository's epochs to those of one agent and returns whether any changed. An
+    /// agent is ahead after a database restore, or after it reset a corrupt journal.
+    async fn raise_epoch(&self, attempt: &Attempt, fileserver_id: FileserverId) -> bool {
+        let raised = async {
+            let repository = attempt.plan.repository_id?;
+            let row = fileservers::by_ids(&self.database, &[fileserver_id]).await.ok()?.pop()?;
+            let endpoint = Endpoint { name: row.name, url: row.url };
+            let agent_epochs = self.agents.epochs(&endpoint, repository).await.ok()?;
+            let pushes = pushes::advance_epoch(&self.database, repository, agent_epochs.push).await.ok()?;
+            Some(maintenance::raise_epoch(&self.database, repository, agent_epochs.repair).await.ok()? || pushes)
+        };
+        let raised = raised.await == Some(true);
+        if raised {
+            tracing::warn!(
+                "raised epochs to match the agent: the database was restored or the agent's journal was corrupt"
+            );
+        }
+        raised
+    }
+
+    /// Flags a source replica for verification. A bad source is also distrusted until it has been
+    /// verified.
+    async fn flag_source(&self, repository: RepositoryId, source: FileserverId, is_bad_source: bool) {
+        let flagged = async {
+            if is_bad_source {
+                inventory::mark_unverified(&self.database, repository, source).await?;
+            }
+            inventory::request_verification(&self.database, repository, source).await
+        };
+        if let Err(error) = flagged.await {
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(fileserver.id = %source, error, "cannot flag the source replica for verification");
+        }
+    }
+
+    /// Deletes the row of an abandoned new replica while this attempt's epoch is still current.
+    async fn abandon_replica(&self, attempt: &Attempt) {
+        let (Some(repository), Some(fileserver_id)) = (attempt.plan.repository_id, attempt.plan.destination_id) else {
+            return;
+        };
+        let result = replicas::abandon_copy(&self.database, repository, fileserver_id, attempt.epoch).await;
+        if let Err(error) = result {
+            // The next attempt on this repository deletes the row.
+            let error = &error as &dyn std::error::Error;
+            tracing::warn!(error, "cannot delete the row of an incomplete replica");
+        }
+    }
+
+    /// Returns the delay before the finding's next attempt.
+    async fn backoff(&self, attempt: &Attempt, event: AttemptEvent) -> Millis {
+        let retry = self.repairs.snapshot().get(&attempt.repair).map(|repair| repair.retry);
+        match event {
+            AttemptEvent::Fail => failure_backoff(retry, self.failure_count(attempt).await, &self.rng),
+            AttemptEvent::MarkStale => {
+                let max_delay = millis(self.settings.stale_backoff);
+                self.rng.up_to(retry.map_or(max_delay, |retry| retry.first_ms.min(max_delay)))
+            }
+            AttemptEvent::Cancel if attempt.plan.step == Step::Exec => {
+                let first = retry.map_or(30_000, |retry| retry.first_ms).unsigned_abs();
+                millis(self.rng.jitter(Duration::from_millis(first)))
+            }
+            AttemptEvent::Cancel => millis(self.rng.jitter(self.settings.unavailable_backoff)),
+            _ => 0,
+        }
+    }
+
+    /// Returns the number of failed attempts for the finding, including this one. The attempt
+    /// number is only a fallback: it also counts attempts that used no retry and attempts from
+    /// before a manual reset.
+    async fn failure_count(&self, attempt: &Attempt) -> i32 {
+        match findings::by_id(&self.database, attempt.finding_id).await {
+            Ok(Some(finding)) => finding.tries.saturating_add(1),
+            _ => attempt.number,
+        }
+    }
+
+    /// Writes the result, retrying on database errors. Returns `true` if the write is confirmed.
+    async fn write_result(&self, attempt: &Attempt, ending: &AttemptOutcome, backoff: Millis) -> bool {
+        for retry in 0..MAX_WRITE_ATTEMPTS {
+            match attempts::finish(&self.database, attempt.id, attempt.epoch, ending, backoff).await {
+                Ok(true) => return true,
+                // An earlier write that returned an error may still have committed.
+                Ok(false) => {
+                    tracing::warn!(
+                        retried = retry > 0,
+                        "attempt no longer owned by this worker; result not written"
+                    );
+                    return false;
+                }
+                Err(error) => {
+                    tracing::warn!(error = &error as &dyn std::error::Error, "cannot write the attempt result");
+                    tokio::time::sleep(self.rng.jitter(Duration::from_millis(250 << retry))).await;
+                }
+            }
+        }
+        false
+    }
+
+    async fn requeue(&self, attempt: &Attempt) {
+        if attempt.plan.step == Step::Exec {
+            // The program was signalled but may take time to exit. Another worker must not start it
+            // concurrently.
+            self.programs.wait_for_exit().await;
+        }
+        match attempts::requeue(&self.database, attempt.id, attempt.epoch).await {
+            Ok(_) => {
+                self.notifications.notify(&[attempt.id]);
+                tracing::info!("worker shutting down; unfinished attempt requeued");
+            }
+            Err(error) => {
+                let error = &error as &dyn std::error::Error;
+                tracing::warn!(error, "cannot requeue the attempt; its lease will expire");
+            }
+        }
+    }
+
+    /// Logs the `attempt.ended` event, using names instead of IDs where available.
+    async fn log_completion(&self, attempt: &Attempt, ending: &AttemptOutcome, elapsed: Duration) {
+        if !tracing::enabled!(target: "trued::event", tracing::Level::INFO) {
+            return;
+        }
+        let state = attempt.state.transition(ending.event).unwrap_or(attempt.state);
+        let subject: &Subject = &attempt.subject;
+        let on = self.describe_target(attempt).await;
+        tracing::info!(
+            target: "trued::event",
+            kind = "attempt.ended", attempt = %attempt.id, goal = attempt.goal, repair = attempt.repair,
+            subject = %subject, state = %state, said = ending.message, bytes = ending.bytes,
+            duration_ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
+            "{} of {on} {state}: {}", attempt.repair, ending.message,
+        );
+    }
+
+    /// Describes the attempt's target, such as `team/tools on fs-2`. Falls back to the subject.
+    async fn describe_target(&self, attempt: &Attempt) -> String {
+        let plan = &attempt.plan;
+        let (Some(id), fileserver) = (plan.repository_id, plan.destination_id) else {
+            return attempt.subject.to_string();
+        };
+        let repository = repositories::by_id(&self.database, id).await.unwrap_or_default();
+        let name = repository.map_or_else(|| format!("repository {id}"), |row| row.name);
+        let Some(fileserver) = fileserver else { return name };
+        let fileserver = fileservers::by_ids(&self.database, &[fileserver]).await.unwrap_or_default().pop();
+        format!("{name} on {}", fileserver.map_or_else(|| "a removed fileserver".to_owned(), |row| row.name))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use std::collections::BTreeSet;
+
+    #[test]
+    fn failure_backoff_is_jittered_and_capped_at_one_hour() {
+        let (rng, shipped) = (Rng::new(1), crate::repair::library::shipped().unwrap());
+        let retry = shipped.by_name["re-replicate"].retry;
+        for (tries, max_delay) in [(1, 30_000), (2, 60_000), (5, 480_000), (8, 3_600_000), (99, 3_600_000)] {
+            let delays: BTreeSet<_> = (0..1_000).map(|_| failure_backoff(Some(retry), tries, &rng)).collect();
+            let (min, max) = (*delays.first().unwrap(), *delays.last().unwrap());
+            assert!(min >= 1_000 && max <= max_delay, "after {tries}: {min} to {max} ms");
+            assert!(max > max_delay / 10 * 9 && delays.len() > 900, "after {tries}: {} distinct delays", delays.len());
+        }
+    }
+}

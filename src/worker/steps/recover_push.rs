@@ -1,0 +1,40 @@
+//! The push recovery step: resolves an in-doubt push whose router is gone, or applies an operator's
+//! decision. The plan names no fileserver, because all replicas of the repository are queried.
+
+use super::StepResult;
+use crate::database::pushes;
+use crate::fleet::CallControl;
+use crate::model::humanize::format_count;
+use crate::model::attempt::Attempt;
+use crate::settle::{AdoptionOutcome, RecoveryTimeouts, RecoveryOutcome, PushRecovery, adopt};
+use crate::worker::Worker;
+use crate::worker::outcome::StepOutcome;
+
+pub(in crate::worker) async fn recover_push(worker: &Worker, attempt: &Attempt, watch: &CallControl) -> StepResult {
+    let Some(id) = attempt.plan.repository_id else {
+        return Err(StepOutcome::Stale("the plan has no repository".into()));
+    };
+    let timeouts = RecoveryTimeouts { idle: watch.idle_timeout, ..RecoveryTimeouts::default() };
+    let (database, agents, by) = (&worker.database, &worker.agents, worker.name.as_str());
+    let recovery = PushRecovery { database, agents, owner: by, timeouts, progress: Some(&watch.progress) };
+    if let Some(from) = pushes::pending_adoption(database, id).await? {
+        return match adopt(&recovery, id, from).await? {
+            AdoptionOutcome::Done { version, in_sync: equal, .. } => Ok(succeeded(&format!(
+                "adopted the replica: version {version} is now on {}",
+                format_count(equal, "copy")
+            ))),
+            AdoptionOutcome::Rejected(reason) => Err(StepOutcome::failed(reason)),
+        };
+    }
+    match recovery.recover(id, None).await? {
+        RecoveryOutcome::NothingToDo => Err(StepOutcome::Stale("no in-doubt push is left to recover".into())),
+        RecoveryOutcome::Committed => Ok(succeeded("the push is committed: a replica had it, and a quorum has it now")),
+        RecoveryOutcome::Aborted => Ok(succeeded("the push is aborted: no voter had it")),
+        RecoveryOutcome::Pending(reason) => Err(StepOutcome::Unavailable(reason)),
+        RecoveryOutcome::NeedsOperator(reason) => Err(StepOutcome::failed(reason)),
+    }
+}
+
+fn succeeded(message: &str) -> StepOutcome {
+    StepOutcome::Succeeded { message: message.into(), bytes: 0 }
+}

@@ -1,0 +1,405 @@
+//! Starts and kills the fleet's component processes, and runs operator commands against them.
+
+use super::network::Network;
+use crate::support::postgres::PostgresServer;
+use crate::support::process::{Process, program, trued};
+use crate::support::proxy::DelayProxy;
+use crate::support::redis::Redis;
+use crate::support::up::{ReplicaInfo, replicas, goals_met_since};
+use crate::support::{secs, wait_until};
+use serde_json::Value;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ffi::{OsStr, OsString};
+use std::path::{Path, PathBuf};
+use std::process::Output;
+
+pub const CONTROLLERS: usize = 2;
+pub const WORKERS: usize = 2;
+pub const ROUTERS: usize = 2;
+pub const AGENTS: usize = 6;
+pub const RACKS: usize = 3;
+pub const COMPONENTS: usize = CONTROLLERS + WORKERS + ROUTERS + AGENTS;
+/// Pseudo-node index of PostgreSQL. The next index stands for all other shared services.
+pub const DATABASE: usize = COMPONENTS;
+pub const SHARED_SERVICES: usize = COMPONENTS + 1;
+/// Node index of the first agent; the other agents follow.
+pub const FIRST_AGENT: usize = CONTROLLERS + WORKERS + ROUTERS;
+const FIRST_ROUTER: usize = CONTROLLERS + WORKERS;
+/// Nodes with a proxy that can add latency: one worker and one router (to PostgreSQL), and the last
+/// agent (inbound).
+pub const PROXIED: [usize; 3] = [FIRST_ROUTER - 1, FIRST_AGENT - 1, COMPONENTS - 1];
+
+/// Path to the previous version's binary, if configured. It must support the same schema.
+pub fn older_binary() -> Option<OsString> {
+    std::env::var_os("TRUED_TEST_OLDER")
+}
+
+/// One component and its current process.
+struct FleetComponent {
+    name: String,
+    arguments: Vec<String>,
+    process: Option<Process>,
+    /// Output of this component's earlier processes.
+    past_output: String,
+}
+
+/// All components and their shared services.
+pub struct ChaosFleet {
+    pub directory: PathBuf,
+    pub network: Network,
+    pub postgres: PostgresServer,
+    pub redis: Redis,
+    components: Vec<FleetComponent>,
+    /// Keyed by node index.
+    pub proxies: BTreeMap<usize, DelayProxy>,
+    /// Nodes with an active fault. Commands avoid them.
+    pub faulty_nodes: BTreeSet<usize>,
+    /// Path to libfaketime, if it is installed and needed.
+    faketime: Option<String>,
+}
+
+/// Returns a configuration with short schedules, leases and timeouts, so that an hour's recovery
+/// takes about 30 seconds.
+fn settings(directory: &Path, redis: &str, stale_reads: bool) -> String {
+    let max_stale = if stale_reads { "60s" } else { "0s" };
+    format!(
+        "[goals]\ndirectory = \"{0}/goals\"\nschedule = \"*/5 * * * * *\"\npoll = \"2s\"\n\
+         [repairs]\ndirectory = \"{0}/repairs\"\n[fleet]\ngrace = \"20s\"\nrack_grace = \"40s\"\n\
+         [observe]\nperiod = \"2s\"\n[worker]\nlease = \"9s\"\nshutdown_grace = \"5s\"\n\
+         [queue]\nredis = \"{redis}\"\n[push]\nlease = \"6s\"\nline = \"10s\"\nstall = \"3s\"\n\
+         [router]\nanonymous_reads = true\nanonymous_writes = true\nsql_away = \"{max_stale}\"\nshutdown_grace = \"5s\"\n\
+         [agent]\nsweep = \"3s\"\n",
+        directory.display()
+    )
+}
+
+/// Writes editable copies of the built-in goals and repairs, with short retry delays.
+fn write_files(directory: &Path) {
+    trued::repair::library::write_shipped(&directory.join("repairs")).expect("write repair files");
+    for file in std::fs::read_dir(directory.join("repairs")).expect("repairs").flatten() {
+        let text = std::fs::read_to_string(file.path()).expect("read repair file");
+        let quick = text.lines().map(|line| match line.split(' ').next() {
+            Some("first") => "first = \"2s\"",
+            Some("max") => "max = \"15s\"",
+            Some("stuck_after") => "stuck_after = 60",
+            _ => line,
+        });
+        std::fs::write(file.path(), quick.collect::<Vec<_>>().join("\n") + "\n").expect("written");
+    }
+    let goals = directory.join("goals");
+    std::fs::create_dir(&goals).expect("create directory");
+    for file in std::fs::read_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/goals")).expect("goals").flatten() {
+        if file.path().extension().is_some_and(|extension| extension == "sql") {
+            std::fs::copy(file.path(), goals.join(file.file_name())).expect("copied");
+        }
+    }
+}
+
+impl ChaosFleet {
+    /// Starts the databases, then registers and starts every component. Returns `None` if
+    /// PostgreSQL or Redis is not installed.
+    pub fn start(directory: &Path, faketime: Option<String>, stale_reads: bool) -> Option<Self> {
+        let mut redis = Redis::prepare()?;
+        let network = Network::create(COMPONENTS);
+        let postgres = start_databases(directory, &network, &mut redis)?;
+        write_files(directory);
+        let file = directory.join("trued.toml");
+        std::fs::write(&file, settings(directory, &redis.url(), stale_reads)).expect("written");
+        let directory = directory.to_owned();
+        let mut fleet = Self {
+            directory,
+            network,
+            postgres,
+            redis,
+            components: Vec::new(),
+            proxies: BTreeMap::new(),
+            faulty_nodes: BTreeSet::new(),
+            faketime,
+        };
+        fleet.on_database(&["migrate"]);
+        for (role, prefix, count) in
+            [("controller", "ctl", CONTROLLERS), ("worker", "wrk", WORKERS), ("router", "rt", ROUTERS)]
+        {
+            for n in 1..=count {
+                let name = format!("{prefix}-{n}");
+                let credentials = fleet.on_database(&["part", "add", role, &name]);
+                fleet.add(&name, role, &credentials);
+            }
+        }
+        (0..CONTROLLERS).for_each(|node| fleet.start_component(node));
+        wait_until("the controller responds", secs(60), || match fleet.run(&["status"]).status.code() {
+            Some(5) => Err(fleet.components[0].logs()),
+            _ => Ok(()),
+        });
+        for n in 1..=AGENTS {
+            let (name, rack) = (format!("fs-{n}"), format!("rack-{}", n % RACKS));
+            fleet.network.mount_disk(&fleet.disk(n), "384m");
+            let node = FIRST_AGENT + n - 1;
+            let address = format!("{}:7080", fleet.network.address(node));
+            let url = format!("http://{}", fleet.proxied_address(node, address));
+            let credentials = fleet.run_ok(&["fileserver", "add", &name, "--rack", &rack, "--url", &url]);
+            fleet.add(&name, "agent", &credentials);
+        }
+        (CONTROLLERS..COMPONENTS).for_each(|node| fleet.start_component(node));
+        fleet.wait_until_countable();
+        Some(fleet)
+    }
+
+    fn add(&mut self, name: &str, role: &str, credentials: &str) {
+        let (node, directory) = (self.components.len(), self.directory.display());
+        std::fs::write(self.directory.join(format!("{name}.json")), credentials).expect("written");
+        std::fs::write(self.directory.join(format!("{name}.clock")), "+0").expect("written");
+        let verb = if role == "controller" { "serve" } else { role };
+        let mut line = format!("--config {directory}/trued.toml {verb} --enrolment {directory}/{name}.json");
+        let address = self.network.address(node);
+        let rest = match role {
+            "controller" => format!(" --listen 127.0.0.1:{}", api_port(node)),
+            "router" => format!(" --listen {address}:7070"),
+            "agent" => format!(" --listen {address}:7080 --root {directory}/{name}/root"),
+            _ => String::new(),
+        };
+        line.push_str(&rest);
+        if role != "agent" {
+            let direct = format!("{}:{}", self.network.hub(), self.postgres.port);
+            let through = self.proxied_address(node, direct.clone());
+            line.extend([" --database-url ", &self.database_url().replace(&direct, &through)]);
+        }
+        let arguments = line.split(' ').map(ToOwned::to_owned).collect();
+        self.components.push(FleetComponent { name: name.to_owned(), arguments, process: None, past_output: String::new() });
+    }
+
+    /// Returns the address of the node's proxy to `to`, or `to` itself if the node has no proxy.
+    fn proxied_address(&mut self, node: usize, to: String) -> String {
+        if !PROXIED.contains(&node) {
+            return to;
+        }
+        let hub = self.network.hub();
+        let proxy = self.proxies.entry(node).or_insert_with(|| DelayProxy::start(to, hub));
+        format!("{hub}:{}", proxy.port)
+    }
+
+    fn database_url(&self) -> String {
+        self.postgres.url().replace("127.0.0.1", self.network.hub())
+    }
+
+    /// Returns a repository's URL on the given router.
+    pub fn clone_url(&self, router: usize, name: &str) -> String {
+        format!("http://{}:7070/{name}.git", self.network.address(FIRST_ROUTER + router))
+    }
+
+    pub fn name(&self, node: usize) -> &str {
+        &self.components[node].name
+    }
+
+    /// Returns the disk of fileserver `fs-N`, which contains the agent's root directory.
+    pub fn disk(&self, n: usize) -> PathBuf {
+        self.directory.join(format!("fs-{n}"))
+    }
+
+    /// Starts or restarts a component.
+    pub fn start_component(&mut self, node: usize) {
+        self.start_binary(node, &program());
+    }
+
+    /// Starts a component with the previous version's binary.
+    pub fn start_older(&mut self, node: usize) {
+        self.start_binary(node, &older_binary().expect("TRUED_TEST_OLDER is not set"));
+    }
+
+    fn start_binary(&mut self, node: usize, program: &OsStr) {
+        let component = &self.components[node];
+        let mut command = self.network.command_on(node, program);
+        command
+            .args(&component.arguments)
+            .env("NO_COLOR", "1")
+            .env_remove("TRUED_URL")
+            .current_dir(&self.directory);
+        if let Some(library) = &self.faketime {
+            let clock = self.directory.join(format!("{}.clock", component.name));
+            command.env("LD_PRELOAD", library).env("FAKETIME_TIMESTAMP_FILE", clock);
+            command.env("FAKETIME_CACHE_DURATION", "1");
+            command.env("FAKETIME_DONT_FAKE_MONOTONIC", "1").env("DONT_FAKE_MONOTONIC", "1");
+        }
+        self.components[node].process = Some(Process::start(&mut command));
+    }
+
+    /// Kills a component with `SIGKILL`.
+    pub fn kill(&mut self, node: usize) {
+        let component = &mut self.components[node];
+        if let Some(mut process) = component.process.take() {
+            process.kill();
+            component.past_output.push_str(&process.logs());
+        }
+    }
+
+    /// Sends `SIGTERM` to a component and hands its process to the caller.
+    pub fn terminate(&mut self, node: usize) -> Process {
+        let process = self.components[node].process.take().expect("component is not running");
+        process.signal("TERM");
+        process
+    }
+
+    /// Restarts a component if its previous process has exited. Returns whether it did.
+    pub fn restart_if_exited(&mut self, node: usize, before: &mut Process) -> bool {
+        if !before.has_exited() {
+            return false;
+        }
+        self.components[node].past_output.push_str(&before.logs());
+        self.start_component(node);
+        true
+    }
+
+    /// Returns a running component's process.
+    pub fn process(&mut self, node: usize) -> &mut Process {
+        self.components[node].process.as_mut().expect("component is not running")
+    }
+
+    /// Reports components that exited unexpectedly, with their last output. A component that could
+    /// not reach the database at startup is restarted, as a service manager would do.
+    pub fn crashed(&mut self) -> Vec<String> {
+        let mut crashed = Vec::new();
+        for node in 0..COMPONENTS {
+            let component = &mut self.components[node];
+            let started = component.has_started();
+            let Some(process) = &mut component.process else { continue };
+            if !process.has_exited() {
+                continue;
+            }
+            if !started && process.wait_for_exit(secs(1)) == Some(5) {
+                self.kill(node);
+                self.start_component(node);
+            } else {
+                crashed.push(format!("{} exited unexpectedly: {}", component.name, log_tail(&component.logs())));
+            }
+        }
+        crashed
+    }
+
+    /// Waits until every component has started, or returns those that exited instead.
+    pub fn wait_until_started(&mut self) -> Vec<String> {
+        let mut crashed = Vec::new();
+        wait_until("every component has started", secs(120), || {
+            crashed = self.crashed();
+            let idle = self.components.iter().find(|component| crashed.is_empty() && !component.has_started());
+            idle.map_or(Ok(()), |component| Err(component.logs()))
+        });
+        crashed
+    }
+
+    /// Returns the components whose secret keys appear in any log.
+    pub fn leaked_secrets(&self) -> Vec<&str> {
+        let logs: String = self.components.iter().map(FleetComponent::logs).collect();
+        let is_leaked = |component: &&FleetComponent| {
+            let file =
+                std::fs::read(self.directory.join(format!("{}.json", component.name))).expect("read credentials file");
+            let credentials: Value = serde_json::from_slice(&file).expect("JSON");
+            let key = credentials["secret_key"].as_str().expect("missing secret_key");
+            logs.contains(key)
+                || credentials["checksum_key"]["secret"].as_str().is_some_and(|key| logs.contains(key))
+        };
+        self.components.iter().filter(is_leaked).map(|component| component.name.as_str()).collect()
+    }
+
+    /// Writes each component's log to a directory.
+    pub fn write_logs(&self, into: &Path) {
+        std::fs::create_dir_all(into).expect("create directory");
+        for component in &self.components {
+            std::fs::write(into.join(format!("{}.log", component.name)), component.logs()).expect("written");
+        }
+    }
+
+    fn on_database(&self, arguments: &[&str]) -> String {
+        let output =
+            trued().args(arguments).args(["--database-url", &self.database_url()]).output().expect("runs");
+        assert!(output.status.success(), "trued {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("text")
+    }
+
+    /// Whether the database and at least one controller have no active fault.
+    pub fn api_available(&self) -> bool {
+        !self.faulty_nodes.contains(&DATABASE) && (0..CONTROLLERS).any(|node| !self.faulty_nodes.contains(&node))
+    }
+
+    /// Runs a command against a healthy controller, falling back to the other if it does not
+    /// respond.
+    pub fn run(&self, arguments: &[&str]) -> Output {
+        let run_on = |node: usize| {
+            let mut command = self.network.command_on(node, OsStr::new("timeout"));
+            command.arg("20").arg(program()).args(arguments);
+            // Avoid `--url`, which fileserver commands also use.
+            command.env("NO_COLOR", "1").env("TRUED_URL", format!("http://127.0.0.1:{}", api_port(node)));
+            command.output().expect("run trued")
+        };
+        let first = usize::from(self.faulty_nodes.contains(&0));
+        let output = run_on(first);
+        // The controller is unreachable or the command timed out.
+        if matches!(output.status.code(), Some(5 | 124)) { run_on(1 - first) } else { output }
+    }
+
+    /// Runs a command that must succeed.
+    pub fn run_ok(&self, arguments: &[&str]) -> String {
+        let output = self.run(arguments);
+        assert!(output.status.success(), "trued {arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+        String::from_utf8(output.stdout).expect("text")
+    }
+
+    fn json(&self, arguments: &[&str]) -> Option<Value> {
+        let output = self.run(&[arguments, &["-o", "json"]].concat());
+        serde_json::from_slice(&output.stdout).ok()
+    }
+
+    /// Returns a repository's replicas, or an empty list if no controller responds.
+    pub fn replicas(&self, name: &str) -> Vec<ReplicaInfo> {
+        let shown = self.json(&["repo", "show", name]).filter(|shown| shown["replicas"].is_array());
+        shown.map(|shown| replicas(&shown)).unwrap_or_default()
+    }
+
+    /// Waits until all fileservers are online and countable.
+    pub fn wait_until_countable(&self) {
+        wait_until("all fileservers are online and countable", secs(120), || {
+            let listed = self.json(&["fileserver", "list"]).unwrap_or_default();
+            let all = listed["fileservers"].as_array().cloned().unwrap_or_default();
+            let is_countable = |item: &&Value| item["health"] == "online" && item["counts"] == true;
+            if all.iter().filter(is_countable).count() == AGENTS { Ok(()) } else { Err(format!("{listed:#}")) }
+        });
+    }
+
+    /// Checks that every goal was met by an evaluation that started after the given timestamp.
+    pub fn met_since(&self, timestamp: i64) -> Result<(), String> {
+        let status = self.json(&["status"]).ok_or("no controller responded")?;
+        if !status["goals"].is_array() {
+            return Err(status.to_string());
+        }
+        goals_met_since(&status, timestamp)
+    }
+}
+
+impl FleetComponent {
+    fn logs(&self) -> String {
+        format!("{}{}", self.past_output, self.process.as_ref().map(Process::logs).unwrap_or_default())
+    }
+
+    fn has_started(&self) -> bool {
+        self.process.as_ref().is_some_and(|item| item.logs().lines().any(|line| line.starts_with("ready")))
+    }
+}
+
+fn api_port(node: usize) -> usize {
+    7100 + node
+}
+
+fn log_tail(logs: &str) -> String {
+    let lines: Vec<&str> = logs.lines().collect();
+    lines[lines.len().saturating_sub(8)..].join("\n")
+}
+
+fn start_databases(directory: &Path, network: &Network, redis: &mut Redis) -> Option<PostgresServer> {
+    network.hub().clone_into(&mut redis.address);
+    redis.start();
+    let listen = format!("listen_addresses=127.0.0.1,{}", network.hub());
+    let listen = if network.is_isolated() { listen } else { "listen_addresses=127.0.0.1".to_owned() };
+    let server = PostgresServer::start(directory, &[&listen])?;
+    server.write("pg_hba.conf", "host all all 127.0.0.1/32 trust\nhost all all 10.0.0.0/24 trust\n");
+    server.query("postgres", "SELECT pg_reload_conf()");
+    Some(server)
+}

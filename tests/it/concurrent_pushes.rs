@@ -1,0 +1,257 @@
+//! Pushes continue while voters are added, while a rack is down, and through two routers at once.
+
+use crate::push::{wait_for_identical_refs, identical_refs, clone_with_commit};
+use crate::router::{retry_transient, git_client, git_client_with, clone_url, git_client_ok, output_text};
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
+use crate::support::source::{git, many_references, references, small};
+use crate::support::up::LocalFleet;
+use crate::support::{secs, wait_until};
+use std::path::Path;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+/// Allows anonymous reads and pushes.
+const SETTINGS: &str =
+    "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n";
+
+/// Reads a test size from an environment variable, with a default.
+pub fn env_size(name: &str, default: usize) -> usize {
+    std::env::var(name).ok().and_then(|text| text.parse().ok()).unwrap_or(default)
+}
+
+/// Creates a commit without a work tree, so that each push needs only two processes.
+fn commit(work_dir: &Path, parent: &str, text: &str) -> String {
+    git(work_dir, &["commit-tree", &format!("{parent}^{{tree}}"), "-p", parent, "-m", text])
+}
+
+/// Sets the stop flag on drop. Otherwise a panicking test would wait forever for its scoped
+/// threads.
+pub struct StopOnDrop<'a>(pub &'a AtomicBool);
+
+impl Drop for StopOnDrop<'_> {
+    fn drop(&mut self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+}
+
+/// Pause between pushes, typical of a repository updated by automation.
+const PUSH_INTERVAL: std::time::Duration = std::time::Duration::from_millis(700);
+
+/// Pushes commits until stopped. Returns the number of pushes and the errors.
+fn push_until_stopped(work_dir: &Path, url: &str, branch: &str, stopped: &AtomicBool) -> (usize, Vec<String>) {
+    let (mut count, mut failed) = (0, Vec::new());
+    let mut tip = git(work_dir, &["rev-parse", "HEAD"]);
+    while !stopped.load(Ordering::Relaxed) {
+        tip = commit(work_dir, &tip, &format!("{branch} {count}"));
+        let output = retry_transient(|| git_client(work_dir, &["push", "-q", url, &format!("{tip}:refs/heads/{branch}")]));
+        if !output.status.success() {
+            failed.push(output_text(&output));
+        }
+        count += 1;
+        std::thread::sleep(PUSH_INTERVAL);
+    }
+    (count, failed)
+}
+
+#[test]
+fn replicas_added_during_pushes_become_voters() {
+    let up = LocalFleet::start(&["--fileservers", "6"]);
+    let source = small(&up.sources(), "thing", 3);
+    up.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let dir = up.directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    let url = clone_url(&up, "thing");
+    let work_dir = clone_with_commit(&dir, &url, "one");
+    let stopped = AtomicBool::new(false);
+    let (count, failed) = std::thread::scope(|scope| {
+        let stop_guard = StopOnDrop(&stopped);
+        let pushing = scope.spawn(|| push_until_stopped(&work_dir, &url, "busy", &stopped));
+        up.run_ok(&["repo", "set-replicas", "thing", "6"]);
+        wait_until("six replicas are live", secs(240), || {
+            let replicas = up.replicas("thing");
+            let live = replicas.iter().filter(|replica| replica.state == "live").count();
+            if live == 6 { Ok(()) } else { Err(format!("{replicas:#?}")) }
+        });
+        drop(stop_guard);
+        pushing.join().expect("client thread panicked")
+    });
+    println!("{count} concurrent pushes");
+    assert!(failed.is_empty(), "{} of {count}: {failed:#?}", failed.len());
+    assert!(count > 5, "too few pushes: {count}");
+    up.wait_until_goals_met(120);
+    wait_until("there are six voters", secs(60), || {
+        let shown = up.json(&["repo", "show", "thing"]);
+        if shown["seats"] == 6 { Ok(()) } else { Err(format!("{shown:#}")) }
+    });
+    let all = wait_for_identical_refs(|| up.replicas("thing"), 6);
+    assert!(all.contains("refs/heads/busy"), "{all}");
+}
+
+#[test]
+fn mirror_push_with_many_refs_succeeds() {
+    let count = env_size("TRUED_TEST_REFERENCES", 2_000);
+    let up = LocalFleet::start(&["--fileservers", "3"]);
+    let source = many_references(&up.sources(), "many", count);
+    up.run_ok(&["repo", "create", "mirrored"]);
+    // Git's ref matching is quadratic: 4.5 s for 3,000 refs and about 20 minutes for 50,000.
+    let timeout = secs(120 + u64::try_from(count * count).expect("count fits in u64") / 500_000);
+    let url = clone_url(&up, "mirrored");
+    let output = retry_transient(|| git_client_with(Path::new("git"), timeout, &source, &["push", "-q", "--mirror", &url]));
+    assert!(output.status.success(), "{}", output_text(&output));
+    let all = wait_for_identical_refs(|| up.replicas("mirrored"), 3);
+    assert_eq!(all.matches("refs/heads/topic/").count(), count);
+    assert!(references(&source).contains("refs/heads/main"));
+    let dir = up.directory.path();
+    let output = git_client_with(Path::new("git"), timeout, dir, &["clone", "-q", "--mirror", &url, "clone"]);
+    assert!(output.status.success(), "{}", output_text(&output));
+    let list = |repository: &Path| git(repository, &["for-each-ref", "--format=%(objectname) %(refname)"]);
+    assert!(list(&dir.join("clone")) == list(&source), "the clone should have every ref");
+}
+
+// Six fileservers, two per rack.
+#[test]
+fn reads_and_pushes_survive_rack_outage() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 0, SETTINGS);
+    for n in 1..=6 {
+        fleet.add_agent_in(n, 1 + (n - 1) % 3, "1GiB".to_owned());
+    }
+    fleet.wait_until_countable();
+    fleet.start_worker();
+    let sources = directory.path().join("sources");
+    for n in 0..6 {
+        small(&sources, &format!("r{n}"), 2);
+    }
+    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
+    let (router, _) = fleet.add_router("rt-1", &[]);
+    let dir = directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    fleet.agents[0].kill();
+    fleet.agents[3].kill();
+    let mut tips = Vec::new();
+    for n in 0..6 {
+        let url = format!("http://{router}/r{n}.git");
+        let work_dir = clone_with_commit(&dir, &url, &format!("c{n}"));
+        git_client_ok(&work_dir, &["push", "-q", "origin", &format!("c{n}")]);
+        let listed = git_client_ok(&work_dir, &["ls-remote", "-q", "origin", &format!("refs/heads/c{n}")]);
+        let tip = git(&work_dir, &["rev-parse", "HEAD"]);
+        assert!(listed.starts_with(&tip), "r{n}: {listed}");
+        tips.push(tip);
+    }
+    fleet.restart_agent(1);
+    fleet.restart_agent(4);
+    // Goals ignore offline fileservers, so wait for them to be online first.
+    fleet.wait_until_countable();
+    fleet.wait_until_goals_met(120);
+    for (n, tip) in tips.iter().enumerate() {
+        for replica in fleet.replicas(&format!("r{n}")) {
+            let has = references(&replica.path).contains(&format!("{tip} refs/heads/c{n}"));
+            assert!(has, "r{n} on {}", replica.fileserver);
+        }
+    }
+}
+
+#[test]
+fn concurrent_first_pushes_create_one_repository() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, SETTINGS);
+    fleet.start_worker();
+    let (strict, _) = fleet.add_router("rt-0", &[]);
+    fleet.environment.push(("TRUED_ROUTER__CREATES".to_owned(), "3".to_owned()));
+    let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).0);
+    let work_dir = small(&directory.path().join("sources"), "thing", 2);
+    let rejected = git_client(&work_dir, &["push", "-q", &format!("http://{strict}/team/new.git"), "main"]);
+    assert!(output_text(&rejected).contains("not found"), "{}", output_text(&rejected));
+    let read = git_client(&work_dir, &["ls-remote", &format!("http://{}/team/new.git", routers[0])]);
+    assert!(output_text(&read).contains("not found"), "a read must not create the repository: {}", output_text(&read));
+    std::thread::scope(|scope| {
+        for (n, router) in routers.iter().enumerate() {
+            let (work_dir, url) = (&work_dir, format!("http://{router}/team/new.git"));
+            scope.spawn(move || {
+                let output = retry_transient(|| git_client(work_dir, &["push", "-q", &url, &format!("main:refs/heads/b{n}")]));
+                assert!(output.status.success(), "{}", output_text(&output));
+            });
+        }
+    });
+    let all = wait_for_identical_refs(|| fleet.replicas("team/new"), 3);
+    assert!(all.contains("refs/heads/b0") && all.contains("refs/heads/b1"), "{all}");
+    let numeric = git_client(&work_dir, &["push", "-q", &format!("http://{}/12", routers[0]), "main"]);
+    assert!(output_text(&numeric).contains("no repository can be called"), "a numeric name must be rejected: {}", output_text(&numeric));
+    fleet.wait_until_goals_met(60);
+    fleet.agents[0].kill();
+    fleet.agents[1].kill();
+    let too_few_fileservers = git_client(&work_dir, &["push", "-q", &format!("http://{}/team/few.git", routers[0]), "main"]);
+    assert!(output_text(&too_few_fileservers).contains("copies can be made now"), "git should show the reason: {}", output_text(&too_few_fileservers));
+}
+
+// In each round, two routers concurrently push different commits to one branch. At most one may
+// win.
+#[test]
+fn at_most_one_conflicting_push_wins() {
+    let rounds = env_size("TRUED_TEST_ROUNDS", 25);
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, &frequent_repack_settings(directory.path()));
+    fleet.start_worker();
+    let source = small(&directory.path().join("sources"), "thing", 2);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    let routers = ["rt-1", "rt-2"].map(|name| fleet.add_router(name, &[]).0);
+    let urls = routers.map(|router| format!("http://{router}/thing.git"));
+    let dir = directory.path().join("clients");
+    std::fs::create_dir(&dir).expect("create directory");
+    let work_dir = clone_with_commit(&dir, &urls[0], "one");
+    let (mut tip, mut neither) = (git(&work_dir, &["rev-parse", "HEAD"]), 0);
+    git_client_ok(&work_dir, &["push", "-q", "origin", &format!("{tip}:refs/heads/shared")]);
+    for round in 0..rounds {
+        let candidates = ["a", "b"].map(|who| commit(&work_dir, &tip, &format!("{round} by {who}")));
+        let outcome: Vec<(bool, String)> = std::thread::scope(|scope| {
+            let pushing: Vec<_> = (0..2)
+                .map(|n| {
+                    let (work_dir, url, commit) = (&work_dir, &urls[n], &candidates[n]);
+                    scope.spawn(move || {
+                        git_client(work_dir, &["push", "-q", url, &format!("{commit}:refs/heads/shared")])
+                    })
+                })
+                .collect();
+            let outputs = pushing.into_iter().map(|item| item.join().expect("client thread panicked"));
+            outputs.map(|output| (output.status.success(), output_text(&output))).collect()
+        });
+        let won: Vec<&String> =
+            candidates.iter().zip(&outcome).filter(|(_, item)| item.0).map(|(tip, _)| tip).collect();
+        assert!(won.len() <= 1, "round {round}: both pushes succeeded: {outcome:?}");
+        let now = git_client_ok(&work_dir, &["ls-remote", "-q", &urls[round % 2], "refs/heads/shared"]);
+        if let Some(won) = won.first() {
+            assert!(now.starts_with(*won), "round {round}: {now} is not {won}: {outcome:?}");
+            // A quorum has the push by now, and in-sync replicas must never differ.
+            let refs = identical_refs(&fleet.replicas("thing"), 2);
+            let refs = refs.unwrap_or_else(|why| panic!("round {round}: {why}: {outcome:?}"));
+            assert!(refs.contains(&format!("{won} refs/heads/shared")), "round {round}: {won}: {refs}");
+            tip.clone_from(won);
+        } else {
+            neither += 1;
+            // A push with an unknown outcome may still have committed.
+            now[..tip.len()].clone_into(&mut tip);
+        }
+    }
+    println!("{rounds} rounds, {neither} without a winner");
+    assert!(neither * 2 < rounds, "too many rounds had no winner");
+    fleet.wait_until_goals_met(crate::takeover::CONVERGENCE_TIMEOUT_SECS);
+    let all: Vec<String> = fleet.replicas("thing").iter().map(|replica| references(&replica.path)).collect();
+    assert!(all.windows(2).all(|two| two[0] == two[1]), "{all:#?}");
+    assert!(all[0].contains(&format!("{tip} refs/heads/shared")), "{}", all[0]);
+    let history = fleet.json(&["why", "thing"]);
+    let attempts = history["attempts"].as_array().expect("attempts");
+    assert!(rounds - neither < 21 || attempts.iter().any(|item| item["repair"] == "repack"), "{history}");
+}
+
+/// Returns settings that repack replicas frequently during the pushes.
+fn frequent_repack_settings(dir: &Path) -> String {
+    let goals = dir.join("goals");
+    trued::goal::builtin::write_builtin(&goals).expect("write goal files");
+    let file = goals.join("replicas-packed.sql");
+    let text = std::fs::read_to_string(&file).expect("read");
+    std::fs::write(file, text.replace("rest = 10m", "rest = 15s")).expect("written");
+    SETTINGS.replace("[goals]\n", &format!("[goals]\ndirectory = \"{}\"\n", goals.display()))
+}

@@ -1,0 +1,220 @@
+//! Tests the commands that check, run and override goals, and their exit codes.
+
+use crate::support::engine::{TestDatabase, postgres_server};
+use crate::support::process::trued;
+use crate::support::up::LocalFleet;
+use crate::support::{secs, wait_until};
+use serde_json::{Value, json};
+use sqlx::{Connection as _, PgConnection, SqliteConnection};
+use tokio::runtime::Runtime;
+use trued::database::scratch::ScratchDatabase;
+
+const LOW_SEVERITY_GOAL: &str = "-- goal: probe\n-- summary: Nothing is wrong.\n-- subject: key\n-- severity: low\n--\nSELECT 'a' AS key, 'r' AS reason WHERE 1 > 0 UNION ALL SELECT 'b', 'r' WHERE 1 > 0\n";
+
+/// A query error is neither success nor a finding.
+#[test]
+fn goal_check_fails_on_missing_table() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let file = directory.path().join("probe.sql");
+    std::fs::write(&file, LOW_SEVERITY_GOAL.replace("WHERE 1 > 0 UNION", "FROM nowhere UNION")).expect("written");
+    let mut engines = vec![TestDatabase::sqlite(directory.path())];
+    engines.extend(postgres_server().map(|server| TestDatabase::postgres(&server, "trials")));
+    for engine in &engines {
+        let migrated = trued().args(["migrate", "--database-url", &engine.url]).output().expect("runs");
+        assert!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
+        let check =
+            trued().args(["goal", "check", "--database-url", &engine.url]).arg(&file).output().expect("runs");
+        let printed = String::from_utf8_lossy(&check.stderr).into_owned();
+        assert_eq!(check.status.code(), Some(1), "{printed}");
+        assert!(printed.contains("probe.sql:6:39: ") && printed.contains("nowhere"), "{printed}");
+        assert!(printed.contains("(42P01); "), "{printed}");
+    }
+}
+
+/// For a goal with one file per engine, only the current engine's file is checked.
+#[test]
+fn goal_check_uses_current_engines_files() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let goals = directory.path().join("goals");
+    std::fs::create_dir(&goals).expect("made");
+    let write = |name: &str, file: &str, condition: &str| {
+        let text = format!(
+            "-- goal: {name}\n-- summary: No rack is called so.\n-- subject: key\n--\n\
+             SELECT name AS key FROM racks WHERE {condition}\n"
+        );
+        std::fs::write(goals.join(file), text).expect("written");
+    };
+    write("common", "common.sql", "name = 'a'");
+    write("other", "other.sqlite.sql", "name GLOB 'a*'");
+    write("other", "other.postgres.sql", "name = 'a'::text");
+    let mut engines = vec![("sqlite", "postgres", TestDatabase::sqlite(directory.path()))];
+    engines
+        .extend(postgres_server().map(|server| ("postgres", "sqlite", TestDatabase::postgres(&server, "checks"))));
+    for (this_engine, other_engine, engine) in &engines {
+        let migrated = trued().args(["migrate", "--database-url", &engine.url]).output().expect("runs");
+        assert!(migrated.status.success(), "{}", String::from_utf8_lossy(&migrated.stderr));
+        let check = |files: &[std::path::PathBuf]| {
+            let mut command = trued();
+            command.args(["goal", "check", "--database-url", &engine.url, "--data"]).arg(directory.path());
+            let output = command.args(files).output().expect("runs");
+            let printed = [output.stdout, output.stderr].concat();
+            (output.status.code(), String::from_utf8_lossy(&printed).into_owned())
+        };
+        let (code, printed) = check(&[]);
+        assert_eq!(code, Some(0), "{printed}");
+        assert!(
+            printed.contains("common.sql: good") && printed.contains(&format!("other.{this_engine}.sql: good")),
+            "{printed}"
+        );
+        assert!(printed.contains(&format!("other.{other_engine}.sql: not checked, on {this_engine} another")), "{printed}");
+        let (code, printed) = check(&[goals.join(format!("other.{other_engine}.sql"))]);
+        assert!(code == Some(1) && printed.contains("no goal was checked"), "{printed}");
+    }
+}
+
+/// Findings are counted regardless of severity. Also covers pause, set, diff and history.
+#[test]
+fn low_severity_goal_can_be_run_paused_and_overridden() {
+    let up = LocalFleet::start(&[]);
+    let file = up.data().join("goals/probe.sql");
+    std::fs::write(&file, LOW_SEVERITY_GOAL).expect("written");
+    wait_until("the goal has two findings", secs(45), || {
+        let status = up.json(&["status"]);
+        let found = status["goals"].as_array().expect("goals").iter().find(|goal| goal["name"] == "probe");
+        match found {
+            Some(goal) if goal["findings"] == 2 && goal["state"] == "unmet" => Ok(()),
+            other => Err(format!("{other:?}")),
+        }
+    });
+    wait_until("the metric has the same count", secs(30), || {
+        let metrics = up.metrics();
+        let line = "trued_goal_findings{goal=\"probe\"} 2\n";
+        if metrics.contains(line) { Ok(()) } else { Err(format!("no {line} in {metrics}")) }
+    });
+    assert_eq!(up.json(&["goal", "show", "probe"])["severity"], "low");
+    // The API loads goal files independently and may lag briefly.
+    wait_until("the goal returns rows", secs(30), || match up.run(&["goal", "run", "probe"]).status.code() {
+        Some(3) => Ok(()),
+        other => Err(format!("{other:?}")),
+    });
+    let history = up.json(&["goal", "history", "probe"]);
+    assert_eq!(history["evaluations"][0]["findings"], 2);
+    let met = up.run(&["goal", "run", "copies-exist"]);
+    let printed = String::from_utf8_lossy(&met.stderr);
+    assert!(printed.contains("copies-exist returns no exceptions, in ") && met.stdout.is_empty(), "{met:?}");
+    let approved = up.run(&["goal", "approve", "probe"]);
+    let printed = String::from_utf8_lossy(&approved.stderr);
+    assert!(printed.contains("write: trued ") && printed.contains(" --reason 'why'"), "{printed}");
+    let edit = up.data().join("probe.sql");
+    std::fs::write(&edit, LOW_SEVERITY_GOAL.replace("'b', 'r'", "'c', 'r'")).expect("written");
+    let diff = up.json(&["goal", "diff", edit.to_str().expect("text")]);
+    let signs: Vec<_> =
+        diff["rows"].as_array().expect("rows").iter().map(|row| row["sign"].clone()).collect();
+    assert_eq!(signs, ["-", "+"], "{diff}");
+    assert_eq!(up.run(&["goal", "pause", "probe", "--reason", "night"]).status.code(), Some(2));
+    let paused = up.run(&["goal", "pause", "probe", "--for", "2h", "--reason", "night"]);
+    let printed = String::from_utf8_lossy(&paused.stderr);
+    assert!(paused.status.success() && printed.contains(" goal resume probe` ends it sooner\n"), "{printed}");
+    let shown = up.json(&["goal", "show", "probe"]);
+    assert_eq!(shown["paused"]["reason"], "night");
+    assert!(up.run(&["goal", "resume", "probe"]).status.success());
+    let set = up.run(&["goal", "set", "probe", "--schedule", "*/2 * * * * *", "--reason", "soon"]);
+    assert!(set.status.success(), "{}", String::from_utf8_lossy(&set.stderr));
+    let shown = up.json(&["goal", "show", "probe"]);
+    assert!(shown["settings"][0]["origin"].as_str().expect("text").contains("soon"), "{shown}");
+    let evaluated = up.run(&["goal", "evaluate", "probe"]);
+    let printed = String::from_utf8_lossy(&evaluated.stderr);
+    assert!(printed.contains("probe: with schedule = */2 * * * * * over its file (set by "), "{printed}");
+    assert!(printed.contains(" goal run probe` shows its findings\n"), "{printed}");
+    assert!(up.run(&["goal", "explain", "probe"]).status.success());
+}
+
+/// Creates external databases with one project each: SQLite, and PostgreSQL if available.
+async fn forges() -> Vec<(&'static str, ScratchDatabase)> {
+    let create_table = "CREATE TABLE projects AS SELECT CAST('a/one' AS TEXT) AS name";
+    let file = ScratchDatabase::sqlite().await.expect("create SQLite database");
+    let mut connection = SqliteConnection::connect(file.url()).await.expect("opened");
+    sqlx::query(create_table).execute(&mut connection).await.expect("create table");
+    let mut forges = vec![("file", file)];
+    if let Some(server) = postgres_server() {
+        let served = ScratchDatabase::postgres(&server).await.expect("create PostgreSQL database");
+        let mut connection = PgConnection::connect(served.url()).await.expect("connected");
+        sqlx::query(create_table).execute(&mut connection).await.expect("create table");
+        forges.push(("server", served));
+    }
+    forges
+}
+
+/// These goals report findings in `observe` mode. When a database is unreachable, only its goal
+/// becomes unknown.
+#[test]
+fn external_database_outage_affects_only_its_goals() {
+    let (runtime, directory) =
+        (Runtime::new().expect("build runtime"), tempfile::tempdir().expect("create directory"));
+    let forges = runtime.block_on(forges());
+    let settings = directory.path().join("trued.toml");
+    let section =
+        |(name, forge): &(&str, ScratchDatabase)| format!("[databases.{name}]\nurl = \"{}\"\n", forge.url());
+    std::fs::write(&settings, forges.iter().map(section).collect::<Vec<_>>().concat()).expect("written");
+    let up = LocalFleet::start(&["--config", settings.to_str().expect("text")]);
+    for (name, _) in &forges {
+        let text = format!(
+            "-- goal: {name}-is-empty\n-- summary: The forge has no projects.\n-- subject: key\n\
+             -- mode: observe\n-- database: {name}\n--\nSELECT name AS key FROM projects\n"
+        );
+        std::fs::write(up.data().join(format!("goals/{name}-is-empty.sql")), text).expect("written");
+    }
+    for (name, _) in &forges {
+        let goal = format!("{name}-is-empty");
+        wait_until("the finding is counted", secs(45), || {
+            let status = up.json(&["status"]);
+            let found = status["goals"].as_array().expect("goals").iter().find(|entry| entry["name"] == goal);
+            match found {
+                Some(entry) if entry["findings"] == 1 && entry["state"] == "unmet" => Ok(()),
+                other => Err(format!("{other:?}")),
+            }
+        });
+        let run = up.json(&["goal", "run", &goal]);
+        assert_eq!((&run["total"], &run["rows"][0]["subject"]["key"]), (&json!(1), &json!("a/one")), "{run}");
+    }
+    let mut unreachable = Vec::new();
+    for (name, forge) in forges {
+        runtime.block_on(forge.close());
+        unreachable.push(format!("{name}-is-empty"));
+        let since = trued::clock::now();
+        wait_until("only goals with an unreachable database are unknown", secs(90), || {
+            let status = up.json(&["status"]);
+            let goals = status["goals"].as_array().expect("goals");
+            let is_evaluated = |entry: &Value| entry["evaluated_at"].as_i64().is_some_and(|at| at > since);
+            let unknown = goals.iter().filter(|entry| entry["state"] == "unknown");
+            let unknown: Vec<_> = unknown.filter_map(|entry| entry["name"].as_str()).collect();
+            if unknown == unreachable && goals.iter().all(is_evaluated) { Ok(()) } else { Err(format!("{status:#}")) }
+        });
+    }
+}
+
+#[test]
+fn goal_test_prints_diff_for_failing_case() {
+    let directory = tempfile::tempdir().expect("create directory");
+    std::fs::create_dir(directory.path().join("tests")).expect("made");
+    let file = directory.path().join("few.sql");
+    let goal = "-- goal: few\n-- summary: No repository wants fewer than four copies.\n-- subject: repository\n--\nSELECT id AS repository_id FROM repositories WHERE wanted < 4\n";
+    std::fs::write(&file, goal).expect("written");
+    let run = || {
+        let output = trued().args(["goal", "test"]).arg(&file).output().expect("runs");
+        let printed =
+            format!("{}{}", String::from_utf8_lossy(&output.stdout), String::from_utf8_lossy(&output.stderr));
+        (output.status.code(), printed)
+    };
+    let (code, printed) = run();
+    assert!(code == Some(1) && printed.contains("there is no fixture") && printed.contains("[[case]]"), "{printed}");
+    let fixture = directory.path().join("tests/few.toml");
+    let cases = "[[case]]\nname = \"four\"\nrepositories = [{ name = \"p\", wanted = 4 }]\nexpect = []\n[[case]]\nname = \"three\"\nrepositories = [{ name = \"q\", wanted = 3 }]\nexpect = [\"q\"]\n";
+    std::fs::write(&fixture, cases).expect("written");
+    let (code, printed) = run();
+    assert_eq!(code, Some(0), "{printed}");
+    std::fs::write(&fixture, cases.replace("wanted = 3", "wanted = 5")).expect("written");
+    let (code, printed) = run();
+    assert!(code == Some(1) && printed.contains("- q (expected"), "{printed}");
+    assert!(printed.ends_with(&format!(" failed: see {}\n", fixture.display())), "{printed}");
+}

@@ -1,0 +1,205 @@
+//! Two controllers, three workers and six agents under random kills, corruption, pauses beyond the
+//! lease and clock jumps.
+
+use crate::takeover::CONVERGENCE_TIMEOUT_SECS;
+use crate::support::rng::TestRng;
+use crate::support::corruption::CORRUPTIONS;
+use crate::support::engine::{TestDatabase, postgres_server};
+use crate::support::fleet::TestFleet;
+use crate::support::history;
+use crate::support::process::faketime;
+use crate::support::source::{heavy, small};
+use crate::support::up::{check_healthy, assert_healthy};
+use crate::support::{is_long, secs, wait_until};
+use std::path::Path;
+use std::time::Instant;
+
+const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[worker]\nlease = \"9s\"\n";
+/// Goal schedule; must match `SETTINGS`.
+const SCHEDULE: &str = "*/5 * * * * *";
+const REPOSITORIES: u64 = 12;
+/// Attempt lease; must match `SETTINGS`.
+const LEASE_MS: i64 = 9_000;
+/// How long a worker is paused.
+const PAUSE_DURATION: std::time::Duration = secs(12);
+/// At 1 MiB/s, a repository of this size takes longer than a lease to copy.
+const MEBIBYTES: usize = 12;
+
+/// Duration of fault injection: 30 seconds, or `TRUED_TEST_LONG` seconds.
+fn fault_duration() -> std::time::Duration {
+    secs(std::env::var("TRUED_TEST_LONG").ok().and_then(|text| text.parse().ok()).unwrap_or(30))
+}
+
+fn seed() -> u64 {
+    let given = std::env::var("TRUED_TEST_SEED").ok().and_then(|text| text.parse().ok());
+    let seed = given.unwrap_or_else(|| u64::from(std::process::id()) * 7919 + 1);
+    println!("TRUED_TEST_SEED={seed}");
+    seed
+}
+
+fn fleet(directory: &Path, engine: &TestDatabase) -> TestFleet {
+    let mut fleet = TestFleet::start(directory, &engine.url, 6, SETTINGS);
+    fleet.add_controller("ctl-2");
+    for _ in 0..3 {
+        fleet.start_worker();
+    }
+    let sources = directory.join("sources");
+    for n in 0..REPOSITORIES {
+        small(&sources, &format!("r{n}"), 2);
+    }
+    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
+    fleet.wait_until_goals_met(90);
+    fleet
+}
+
+#[test]
+fn fleet_converges_after_random_kills_and_corruption() {
+    let Some(server) = postgres_server() else {
+        return eprintln!("skipped: TRUED_TEST_POSTGRES_URL is not set");
+    };
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::postgres(&server, "many");
+    let mut fleet = fleet(directory.path(), &engine);
+    let sources = directory.path().join("sources");
+    let (mut rng, started) = (TestRng::new(seed()), Instant::now());
+    let (mut killed, mut corrupted, mut stopped) = (0, 0, None::<(usize, Instant)>);
+    while started.elapsed() < fault_duration() {
+        if let Some((n, _)) = stopped.take_if(|(_, until)| *until <= Instant::now()) {
+            fleet.workers[n].signal("CONT");
+        }
+        let name = format!("r{}", rng.below(REPOSITORIES));
+        // Commands go to the first controller, which may have just been killed.
+        let replicas = fleet.try_replicas(&name);
+        // Check the other replicas on disk, whatever the database says, so that a healthy one
+        // always remains.
+        if replicas.len() >= 3 && check_healthy(&replicas, &sources.join(&name)).is_ok() {
+            let (_, corrupt) = CORRUPTIONS[rng.index(CORRUPTIONS.len())];
+            corrupted += u32::from(corrupt(&replicas[rng.index(3)].path));
+        }
+        std::thread::sleep(std::time::Duration::from_millis(rng.below(1500)));
+        match rng.index(13) {
+            0 => fleet.kill_controller(0),
+            1 => fleet.kill_controller(1),
+            n @ 2..=4 => fleet.kill_worker(n - 2),
+            n @ 5..=10 => fleet.restart_agent(n - 4),
+            _ if stopped.is_some() => continue,
+            _ => {
+                let n = rng.index(3);
+                fleet.workers[n].signal("STOP");
+                stopped = Some((n, Instant::now() + PAUSE_DURATION));
+                continue;
+            }
+        }
+        killed += 1;
+    }
+    if let Some((n, _)) = stopped {
+        fleet.workers[n].signal("CONT");
+    }
+    println!("{killed} components killed, {corrupted} replicas corrupted");
+    assert!(killed >= 5 && corrupted >= 2, "too few faults: {killed} kills, {corrupted} corruptions");
+    wait_until("every replica is healthy again", secs(240), || {
+        let mut names = (0..REPOSITORIES).map(|n| format!("r{n}"));
+        names.try_for_each(|name| {
+            let replicas = fleet.try_replicas(&name);
+            if replicas.len() < 3 {
+                Err(format!("{name}: {replicas:?}"))
+            } else {
+                check_healthy(&replicas, &sources.join(&name))
+            }
+        })
+    });
+    fleet.wait_until_goals_met(90);
+    for n in 0..REPOSITORIES {
+        let name = format!("r{n}");
+        assert_healthy(&fleet.replicas(&name), &sources.join(&name), 3);
+    }
+    history::assert_no_overlapping_attempts(&history::attempts(&engine.url));
+    history::assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
+}
+
+// One controller and worker jump an hour ahead and another pair an hour behind, then back, then
+// (with `TRUED_TEST_LONG`) the other way. Each jump happens during a transfer that outlasts a
+// lease. Leases and schedules use the database's clock. Case 11: in another system, a 47-minute job
+// was "rescued" after 6 minutes and ran three times.
+#[test]
+fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
+    let Some(server) = postgres_server() else {
+        return eprintln!("skipped: TRUED_TEST_POSTGRES_URL is not set");
+    };
+    let Some(library) = faketime() else { return eprintln!("skipped: libfaketime is not installed") };
+    let directory = tempfile::tempdir().expect("create directory");
+    let engine = TestDatabase::postgres(&server, "clocks");
+    let mut fleet = fleet(directory.path(), &engine);
+    let sources = directory.path().join("sources");
+    let source = heavy(&sources, "heavy", MEBIBYTES << 20);
+    fleet.run_ok(&["repo", "import", source.to_str().expect("text")]);
+    fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
+    fleet.set_limit("re-replicate.bytes_per_second", "1MiB");
+    let shifts = ["one", "other"].map(|name| directory.path().join(name));
+    for (n, shift) in shifts.iter().enumerate() {
+        std::fs::write(shift, "+0").expect("written");
+        fleet.environment = faketime_env(&library, shift);
+        fleet.kill_controller(n);
+        fleet.kill_worker(n);
+    }
+    wait_until("the controller responds", secs(60), || {
+        if fleet.try_replicas("heavy").len() == 3 { Ok(()) } else { Err(fleet.logs()) }
+    });
+    let started = trued::clock::now();
+    let jumps = [["+3600", "-3600"], ["+0", "+0"], ["-3600", "+3600"]];
+    let jumps = if is_long() { &jumps[..] } else { &jumps[..2] };
+    for (n, jump) in jumps.iter().enumerate() {
+        let (name, replication_factor) = (format!("r{n}"), 4 + n);
+        fleet.run_ok(&["repo", "set-replicas", "heavy", &replication_factor.to_string()]);
+        wait_until("a transfer is running", secs(CONVERGENCE_TIMEOUT_SECS), || {
+            let replicas = fleet.replicas("heavy");
+            let is_creating = replicas.iter().any(|replica| replica.state == "creating");
+            if is_creating { Ok(()) } else { Err(format!("{replicas:?}\n{}", fleet.logs())) }
+        });
+        for (shift, by) in shifts.iter().zip(jump) {
+            std::fs::write(shift, by).expect("written");
+        }
+        std::fs::remove_dir_all(&fleet.replicas(&name)[0].path).expect("removed");
+        wait_until(&format!("the replica is repaired after a jump to {jump:?} s"), secs(90), || {
+            check_healthy(&fleet.replicas(&name), &sources.join(&name))
+        });
+        wait_until(&format!("the long transfer finishes after a jump to {jump:?} s"), secs(CONVERGENCE_TIMEOUT_SECS), || {
+            let replicas = fleet.replicas("heavy");
+            if replicas.len() == replication_factor { check_healthy(&replicas, &source) } else { Err(format!("{replicas:?}")) }
+        });
+    }
+    let replicas = fleet.replicas("heavy");
+    let heavy = replicas[0].path.file_stem().and_then(|stem| stem.to_str()).expect("missing file name");
+    let heavy: i64 = heavy.parse().expect("parse repository ID");
+    let mut finished = Vec::new();
+    wait_until("the last attempt is recorded", secs(20), || {
+        finished = history::attempts(&engine.url);
+        // Ignore attempts that were legitimately lost when workers were restarted before the first
+        // jump.
+        finished.retain(|attempt| attempt.queued_at >= started);
+        let completed = finished.iter().filter(|attempt| attempt.repository == heavy && attempt.repair == "re-replicate");
+        if completed.count() >= jumps.len() { Ok(()) } else { Err(format!("{finished:#?}")) }
+    });
+    history::assert_no_overlapping_attempts(&finished);
+    assert!(finished.iter().all(|attempt| attempt.outcome != "lost"), "an attempt was taken over early: {finished:#?}");
+    let completed: Vec<_> =
+        finished.iter().filter(|attempt| attempt.repository == heavy && attempt.outcome == "succeeded").collect();
+    let replications = completed.iter().filter(|attempt| attempt.repair == "re-replicate");
+    assert_eq!(replications.count(), jumps.len(), "each replica should be created once: {completed:#?}");
+    let longest = completed.iter().filter_map(|attempt| Some(attempt.finished_at - attempt.started_at?)).max();
+    assert!(longest > Some(LEASE_MS), "no attempt outlasted a lease: {completed:#?}");
+    history::assert_no_duplicate_evaluations(&engine.url, SCHEDULE);
+}
+
+/// Returns the environment for a component whose clock offset is read from a file.
+fn faketime_env(library: &str, shift: &Path) -> Vec<(String, String)> {
+    let shift = shift.display().to_string();
+    let environment = [
+        ("LD_PRELOAD", library),
+        ("FAKETIME_TIMESTAMP_FILE", shift.as_str()),
+        ("FAKETIME_CACHE_DURATION", "1"),
+        ("FAKETIME_DONT_FAKE_MONOTONIC", "1"),
+        ("DONT_FAKE_MONOTONIC", "1"),
+    ];
+    environment.iter().map(|(name, value)| ((*name).to_owned(), (*value).to_owned())).collect()
+}

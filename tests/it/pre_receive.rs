@@ -1,0 +1,75 @@
+//! Checks that a pre-receive hook can inspect pushed objects before any ref changes.
+
+use crate::push::{wait_for_identical_refs, clone_with_commit};
+use crate::router::{git_client, git_client_ok, output_text};
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
+use crate::support::source::{git, small};
+use crate::support::{secs, wait_until};
+use std::os::unix::fs::PermissionsExt as _;
+
+/// Extracts the documentation's example hook, which reads the pushed objects and rejects a
+/// forbidden file.
+fn example_hook() -> String {
+    let page =
+        std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/docs/routers.md")).expect("read docs/routers.md");
+    let (_, rest) = page.split_once("A program that forbids a file:").expect("missing example");
+    let (_, rest) = rest.split_once("```sh\n").expect("missing opening fence");
+    rest.split_once("```").expect("missing closing fence").0.to_owned()
+}
+
+#[test]
+fn hook_inspects_objects_before_refs_change() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let hook = directory.path().join("judge");
+    std::fs::write(&hook, example_hook()).expect("written");
+    std::fs::set_permissions(&hook, std::fs::Permissions::from_mode(0o755)).expect("make executable");
+    let settings = format!(
+        "[goals]\nschedule = \"*/5 * * * * *\"\n[router]\nanonymous_reads = true\nanonymous_writes = true\n\
+         [push]\npolicy = \"{}\"\npolicy_objects = true\npolicy_timeout = \"30s\"\n",
+        hook.display()
+    );
+    let engine = TestDatabase::sqlite(directory.path());
+    let mut fleet = TestFleet::start(directory.path(), &engine.url, 3, &settings);
+    fleet.start_worker();
+    let sources = directory.path().join("sources");
+    small(&sources, "thing", 3);
+    fleet.run_ok(&["repo", "import", sources.to_str().expect("text")]);
+    let (router, _) = fleet.add_router("rt-1", &[]);
+    let clients = directory.path().join("clients");
+    std::fs::create_dir(&clients).expect("create directory");
+    let work_dir = clone_with_commit(&clients, &format!("http://{router}/thing.git"), "good");
+    git_client_ok(&work_dir, &["push", "-q", "origin", "good"]);
+    let tip = git(&work_dir, &["rev-parse", "HEAD"]);
+
+    std::fs::write(work_dir.join("id_rsa"), "not really").expect("written");
+    git(&work_dir, &["add", "."]);
+    git(&work_dir, &["commit", "-q", "-m", "a key"]);
+    let rejected = git_client(&work_dir, &["push", "origin", "good"]);
+    let message = output_text(&rejected);
+    assert!(
+        !rejected.status.success() && message.contains("a private key is not for the repository"),
+        "{message}"
+    );
+    let all = wait_for_identical_refs(|| fleet.replicas("thing"), 3);
+    assert!(all.contains(&format!("{tip} refs/heads/good")), "{all}");
+    // The rejected push must leave nothing in staging.
+    wait_until("the rejected objects are deleted", secs(30), || {
+        let leftovers: Vec<_> = fleet.replicas("thing").iter().flat_map(|replica| staged(&replica.path)).collect();
+        if leftovers.is_empty() { Ok(()) } else { Err(format!("{leftovers:?}")) }
+    });
+    // Later pushes succeed, and the hook's reads must not flag any replica as corrupt.
+    git(&work_dir, &["reset", "-q", "--hard", "HEAD~1"]);
+    std::fs::write(work_dir.join("more"), "fine").expect("written");
+    git(&work_dir, &["add", "."]);
+    git(&work_dir, &["commit", "-q", "-m", "more"]);
+    git_client_ok(&work_dir, &["push", "-q", "origin", "good"]);
+    fleet.wait_until_goals_met(60);
+}
+
+/// Lists the staging directory of the fileserver that stores this replica.
+fn staged(replica: &std::path::Path) -> Vec<std::path::PathBuf> {
+    let root = replica.ancestors().find(|dir| dir.join("staging").is_dir()).expect("missing agent root");
+    let leftovers = std::fs::read_dir(root.join("staging")).expect("staging");
+    leftovers.flatten().map(|entry| entry.path()).collect()
+}

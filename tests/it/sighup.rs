@@ -1,0 +1,77 @@
+//! Tests `SIGHUP`, as sent by `systemctl reload`, and recovery from panics in long-running loops.
+
+use crate::support::engine::TestDatabase;
+use crate::support::fleet::TestFleet;
+use crate::support::{secs, wait_until};
+use std::io::{Read as _, Write as _};
+use std::net::TcpStream;
+
+/// Polls so rarely that only a signal can trigger a reload during the test.
+const SETTINGS: &str = "[goals]\npoll = \"1h\"\n";
+
+#[test]
+fn sighup_reloads_files_and_reports_settings_needing_restart() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let dir = directory.path();
+    let engine = TestDatabase::sqlite(dir);
+    let mut fleet = TestFleet::start(dir, &engine.url, 3, SETTINGS);
+    fleet.start_worker();
+    fleet.workers[0].wait_until_ready(secs(60));
+    fleet.add_router("rt-1", &[]);
+
+    let edit = |file: &str, change: fn(&str) -> String| {
+        let file = dir.join(file);
+        let text = std::fs::read_to_string(&file).expect("read file");
+        std::fs::write(&file, change(&text)).expect("written");
+    };
+    edit("repairs/re-replicate.toml", |text| text.replace("= 400", "= 7"));
+    edit("trued.toml", |text| format!("{text}[worker]\nconcurrency = 3\n"));
+    for component in fleet.controller.iter_mut().chain(&mut fleet.workers).chain(&mut fleet.routers) {
+        component.signal("HUP");
+        component.wait_for_output("only a restart takes it up: worker.concurrency\n", secs(20));
+    }
+    for component in fleet.controller.iter_mut().chain(&mut fleet.workers) {
+        component.wait_for_output("repair files have changed", secs(20));
+    }
+    fleet.agents[0].signal("HUP");
+    fleet.agents[0].wait_for_output("no setting has changed since the start", secs(20));
+
+    edit("trued.toml", |text| text.replace("concurrency", "concurency"));
+    let worker = &mut fleet.workers[0];
+    worker.signal("HUP");
+    worker.wait_for_output("unknown key worker.concurency", secs(20));
+    assert!(!worker.has_exited(), "{}", worker.logs());
+}
+
+#[test]
+fn accept_and_sighup_loops_survive_panics() {
+    let directory = tempfile::tempdir().expect("create directory");
+    let dir = directory.path();
+    let mut fleet = TestFleet::start(dir, &TestDatabase::sqlite(dir).url, 1, "");
+    let arm_panic = |at: &str| std::fs::write(dir.join("points"), format!("{at} panic")).expect("written");
+    let api = fleet.url.trim_start_matches("http://").to_owned();
+    for (point, address) in [("client.accepted", api.as_str()), ("caller.accepted", fleet.address(1))] {
+        arm_panic(point);
+        wait_until(point, secs(30), || {
+            let check_liveness = check_liveness(address).map_err(|error| error.to_string());
+            if fleet.failpoints_file().exists() { Err("the failpoint was not reached".to_owned()) } else { check_liveness }
+        });
+    }
+    arm_panic("hangup.heard");
+    let agent = &mut fleet.agents[0];
+    agent.signal("HUP");
+    agent.wait_for_output("the SIGHUP loop panicked", secs(20));
+    wait_until("the next SIGHUP is handled", secs(30), || {
+        agent.signal("HUP");
+        if agent.logs().contains("no setting has changed") { Ok(()) } else { Err(agent.logs()) }
+    });
+}
+
+fn check_liveness(address: &str) -> std::io::Result<()> {
+    let mut stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(secs(10)))?;
+    write!(stream, "GET /livez HTTP/1.1\r\nHost: {address}\r\nConnection: close\r\n\r\n")?;
+    let mut response = String::new();
+    stream.read_to_string(&mut response)?;
+    if response.contains("200 OK") { Ok(()) } else { Err(std::io::Error::other(response)) }
+}

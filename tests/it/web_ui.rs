@@ -1,0 +1,233 @@
+//! Tests every web UI page in a real browser: narrow and wide, dark and light, with and without
+//! JavaScript.
+//!
+//! Screenshots are saved in `target/pages/`. Skipped if chromium or chromedriver is missing;
+//! `script/test` installs them when it can.
+
+use crate::support::browser::Browser;
+use crate::support::source;
+use crate::support::up::LocalFleet;
+use crate::support::{is_long, secs, wait_until};
+use serde_json::{Value, json};
+use std::path::{Path, PathBuf};
+
+/// Script that runs in each page and returns its problems.
+const CHECK: &str = include_str!("web_ui/check.js");
+
+/// Source of the route table, used to check that every route is tested.
+const ROUTES: &str = include_str!("../../src/http/ui.rs");
+
+/// A repository name that injects an image with a script handler.
+const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>";
+
+/// Error pages and form responses: name, start path, script that submits the form, and expected
+/// heading.
+const RESULT_PAGES: [(&str, &str, &str, &str); 4] = [
+    ("problem", "/goals/nothing", "", "There is no such thing"),
+    (
+        "confirm",
+        "/backlog",
+        "document.querySelector('input[value=bump]').checked = true; \
+         document.querySelector('#bulk-reason').value = 'x'; \
+         document.querySelector('form[action$=bulk] button').click();",
+        "Is that what you want?",
+    ),
+    (
+        "diff",
+        "/goals/markup",
+        "document.querySelector('form[action$=diff] button').click();",
+        "What the edit would change",
+    ),
+    (
+        "done",
+        "/goals/markup",
+        "document.querySelector('#pause-reason').value = 'x'; \
+         document.querySelector('form[action$=pause] button').click();",
+        "Done",
+    ),
+];
+
+/// A goal whose output contains script injection, terminal escapes, line breaks and a very long
+/// value.
+const HOSTILE_GOAL: &str = "-- goal: markup\n-- summary: Nothing is <b onclick=alert(1)>bold</b>.\n-- subject: replica\n\
+    -- repair: verify\n--\nSELECT repository_id, fileserver_id, \
+    '<img src=x onerror=alert(1)><script>alert(2)</script>' || char(27) || '[31m' || char(10) || 'x' AS reason,\n\
+    hex(zeroblob(2000)) AS long FROM replicas\n";
+
+fn url(up: &LocalFleet) -> String {
+    let file = std::fs::read_to_string(up.data().join("up.json")).expect("read up.json");
+    let up: Value = serde_json::from_str(&file).expect("JSON");
+    up["url"].as_str().expect("missing url in up.json").trim_end_matches('/').to_owned()
+}
+
+/// Starts a fleet in which a repository's replication factor exceeds the number of fileservers.
+fn unhealthy_fleet() -> LocalFleet {
+    let up = LocalFleet::start(&["--fileservers", "4"]);
+    let from = source::small(&up.sources(), "first", 3);
+    up.run_ok(&["repo", "import", from.to_str().expect("text")]);
+    up.run_ok(&["repo", "create", HOSTILE_NAME]);
+    std::fs::write(up.data().join("goals/markup.sql"), HOSTILE_GOAL).expect("written");
+    up.run_ok(&["repo", "set-replicas", "first", "7"]);
+    wait_until("findings are open", secs(90), || {
+        let backlog = up.json(&["backlog"]);
+        let goals: Vec<_> = backlog["findings"]
+            .as_array()
+            .into_iter()
+            .flatten()
+            .filter_map(|item| item["goal"].as_str())
+            .collect();
+        let all_open = ["markup", "replicas-suffice"].iter().all(|goal| goals.contains(goal));
+        if all_open { Ok(()) } else { Err(format!("{goals:?}")) }
+    });
+    up
+}
+
+fn screenshot_dir() -> PathBuf {
+    let target = Path::new(env!("CARGO_TARGET_TMPDIR")).parent().expect("target").join("pages");
+    std::fs::create_dir_all(&target).expect("create directory");
+    target
+}
+
+/// Whether a path matches a route pattern.
+fn matches_route(route: &str, path: &str) -> bool {
+    let path = path.split('?').next().unwrap_or_default();
+    if let Some((before, _)) = route.split_once("{*") {
+        return path.len() > before.len() && path.starts_with(before);
+    }
+    let same = |(ours, theirs): (&str, &str)| ours.starts_with('{') || ours == theirs;
+    route.split('/').count() == path.split('/').count() && route.split('/').zip(path.split('/')).all(same)
+}
+
+/// Checks a page at each width and colour scheme, saves screenshots and returns the problems found.
+fn check_page(browser: &Browser, name: &str) -> Vec<String> {
+    let mut problems = Vec::new();
+    // Cover each width and scheme once, or all combinations with `TRUED_TEST_LONG`.
+    let variants = [(1600, false), (360, true), (1600, true), (360, false)];
+    for (width, dark) in variants.into_iter().take(if is_long() { 4 } else { 2 }) {
+        let variant = format!("{name}-{width}-{}", if dark { "dark" } else { "light" });
+        browser.set_viewport(width, dark);
+        let found = browser.run(CHECK);
+        problems.extend(found.as_array().expect("expected an array").iter().map(|item| format!("{variant}: {item}")));
+        browser.screenshot(&screenshot_dir().join(format!("{variant}.png")));
+    }
+    problems
+}
+
+/// Breaks a page on purpose to verify that the checks detect problems.
+fn assert_checks_detect_problems(browser: &Browser, base: &str) {
+    browser.open(&format!("{base}/backlog"));
+    browser.run(
+        "document.querySelector('caption').remove(); \
+         document.querySelector('label[for=fileserver]').remove(); \
+         console.error('a fault'); new Image().src = 'http://127.0.0.2:9/picture';",
+    );
+    let found = browser.run(CHECK).to_string();
+    assert!(
+        found.contains("a table without a caption") && found.contains("a field without a label"),
+        "{found}"
+    );
+    let mut logged = String::new();
+    wait_until("the errors are logged", secs(20), || {
+        logged += &browser.console_messages().join("\n");
+        let both = logged.contains("a fault") && logged.contains("http://127.0.0.2:9/picture");
+        if both { Ok(()) } else { Err(logged.clone()) }
+    });
+    assert!(browser.requested_urls().iter().any(|item| item == "http://127.0.0.2:9/picture"));
+}
+
+#[test]
+fn every_page_passes_browser_checks() {
+    let Some(browser) = Browser::start() else {
+        eprintln!("skipped: chromium and chromedriver are not on PATH");
+        return;
+    };
+    let up = unhealthy_fleet();
+    let base = url(&up);
+    let finding = up.json(&["backlog", "--goal", "markup"])["findings"][0]["id"].to_string();
+    let finding_path = format!("/backlog/{finding}");
+    let pages = [
+        ("overview", "/"),
+        ("fleet", "/fleet"),
+        ("fleet-fill", "/fleet?by=fill"),
+        ("fleet-backlog", "/fleet?by=backlog"),
+        ("fileservers", "/fileservers"),
+        ("fileserver", "/fileservers/fs-1"),
+        ("goals", "/goals"),
+        ("goal", "/goals/replicas-suffice"),
+        ("goal-markup", "/goals/markup"),
+        ("explain", "/goals/replicas-suffice/explain"),
+        ("backlog", "/backlog"),
+        ("backlog-empty", "/backlog?state=stuck"),
+        ("finding", finding_path.as_str()),
+        ("repositories", "/repositories"),
+        ("repository", "/repositories/first"),
+        ("repository-markup", "/repositories/%3Cimg%20src%3Dx%20onerror%3Dalert(1)%3E"),
+        ("attempts", "/attempts"),
+        ("limits", "/limits"),
+        ("audit", "/audit"),
+        ("help", "/help"),
+        ("runbook", "/help/runbook/GOAL_STALE"),
+        ("login", "/login"),
+    ];
+    let routes = ROUTES.lines().filter(|line| line.contains(", get("));
+    for route in routes.filter_map(|line| line.split('"').nth(1)) {
+        assert!(pages.iter().any(|(_, path)| matches_route(route, path)), "{route} is not covered by this test");
+    }
+    let mut problems = Vec::new();
+    for (name, path) in pages {
+        browser.open(&format!("{base}{path}"));
+        problems.extend(check_page(&browser, name));
+        problems.extend(browser.console_messages().into_iter().map(|item| format!("{name}: console message {item}")));
+        let requested = browser.requested_urls();
+        assert!(requested.contains(&format!("{base}{path}")), "{name} was not requested: {requested:?}");
+        let external = requested.into_iter().filter(|item| !item.starts_with(&base));
+        problems.extend(external.map(|item| format!("{name}: external request to {item}")));
+    }
+    for (name, path, submit_script, heading) in RESULT_PAGES {
+        browser.open(&format!("{base}{path}"));
+        browser.run(submit_script);
+        browser.wait_for(&format!("document.querySelector('h1').innerText === '{heading}'"));
+        problems.extend(check_page(&browser, name));
+        // The browser logs the expected 404 itself.
+        let logged = browser.console_messages().into_iter().filter(|item| name != "problem" || !item.contains("404"));
+        problems.extend(logged.map(|item| format!("{name}: console message {item}")));
+    }
+    assert_checks_detect_problems(&browser, &base);
+    // Every page must also be readable and usable without JavaScript.
+    browser.command("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
+    for (name, path) in pages {
+        browser.open(&format!("{base}{path}"));
+        for width in [1600, 360] {
+            browser.set_viewport(width, false);
+            let found = browser.run(CHECK);
+            let found = found.as_array().expect("expected an array").iter();
+            problems.extend(found.map(|item| format!("{name}-{width} without script: {item}")));
+        }
+        let text = browser.run("return document.querySelector('main').innerText.trim()");
+        if text.as_str().is_none_or(str::is_empty) {
+            problems.push(format!("{name}: empty without JavaScript"));
+        }
+    }
+    assert!(problems.is_empty(), "{}", problems.join("\n"));
+}
+
+#[test]
+fn goal_can_be_paused_and_resumed_without_javascript() {
+    let Some(browser) = Browser::start() else {
+        eprintln!("skipped: chromium and chromedriver are not on PATH");
+        return;
+    };
+    let up = LocalFleet::start(&[]);
+    let page = format!("{}/goals/replicas-match", url(&up));
+    browser.command("Emulation.setScriptExecutionDisabled", &json!({ "value": true }));
+    browser.open(&page);
+    browser.run("document.querySelector('#pause-reason').value = '<b>a rack</b> moves';");
+    browser.run("document.querySelector('form[action$=pause] button').click();");
+    browser.wait_for("document.querySelector('h1').innerText === 'Done'");
+    browser.open(&page);
+    let text = browser.run("return document.querySelector('.notice').innerText");
+    assert!(text.as_str().is_some_and(|text| text.ends_with(": <b>a rack</b> moves")), "{text}");
+    browser.run("document.querySelector('form[action$=resume] button').click();");
+    browser.wait_for("document.querySelector('h1').innerText === 'Done'");
+    assert!(up.json(&["goal", "show", "replicas-match"])["paused"].is_null());
+}
