@@ -7,8 +7,8 @@
 //! results are in `docs/performance.md`.
 
 use std::time::Duration;
-use trued::bench::{attempts, claims};
-use trued::database::scratch::ScratchDatabase;
+use trued_bench::{attempts, claims};
+use trued_db::scratch::ScratchDatabase;
 
 fn main() -> anyhow::Result<()> {
     let args: Vec<String> = std::env::args().skip(1).filter(|arg| !arg.starts_with("--")).collect();

@@ -5,8 +5,8 @@
 //! runs on SQLite, and on PostgreSQL if `TRUED_TEST_POSTGRES_URL` is set. The benchmark cleans up
 //! after itself. Reference results are in `docs/performance.md`.
 
-use trued::bench::dispatch::measure;
-use trued::database::scratch::ScratchDatabase;
+use trued_bench::dispatch::measure;
+use trued_db::scratch::ScratchDatabase;
 
 fn main() -> anyhow::Result<()> {
     let mut numbers = std::env::args().filter_map(|arg| arg.parse::<i64>().ok());

@@ -4,8 +4,8 @@
 //! `TRUED_TEST_POSTGRES_URL` is set. The benchmark cleans up after itself. Reference results are in
 //! `docs/performance.md`.
 
-use trued::bench::merge::{ROWS, measure};
-use trued::database::scratch::ScratchDatabase;
+use trued_bench::merge::{ROWS, measure};
+use trued_db::scratch::ScratchDatabase;
 
 fn main() -> anyhow::Result<()> {
     let rows = std::env::args().find_map(|arg| arg.parse().ok()).unwrap_or(ROWS);

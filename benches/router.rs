@@ -11,8 +11,8 @@ use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
-use trued::model::grant::{Action, Endpoint, Credentials, GRANT_HEADER, Grant};
-use trued::model::id::RepositoryId;
+use trued_model::grant::{Action, Endpoint, Credentials, GRANT_HEADER, Grant};
+use trued_model::id::RepositoryId;
 
 fn main() -> anyhow::Result<()> {
     let mut numbers = std::env::args().filter_map(|word| word.parse::<usize>().ok());
@@ -126,7 +126,7 @@ fn grant(credentials: &Credentials, id: RepositoryId, to: &Endpoint) -> anyhow::
         destination: to.clone(),
         source: None,
         epoch: None,
-        expires_at: trued::clock::now() + 86_400_000,
+        expires_at: trued_runtime::clock::now() + 86_400_000,
     };
     let key = credentials.signing_key().context("invalid signing key")?;
     Ok(format!("{GRANT_HEADER}: {}", grant.sign(&key)))

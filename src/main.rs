@@ -3,5 +3,5 @@
 use std::process::ExitCode;
 
 fn main() -> ExitCode {
-    trued::cli::main()
+    trued_cli::main()
 }

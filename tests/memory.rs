@@ -8,12 +8,12 @@
 
 use std::path::Path;
 use tokio::sync::{Mutex, mpsc};
-use trued::database::findings::{FindingMerge, MergeParams, MergeSummary};
-use trued::database::goals;
-use trued::database::scratch::ScratchDatabase;
-use trued::goal::session::GoalEvaluator;
-use trued::goal::{SqlEngine, Goal};
-use trued::model::finding::Violation;
+use trued_db::findings::{FindingMerge, MergeParams, MergeSummary};
+use trued_db::goals;
+use trued_db::scratch::ScratchDatabase;
+use trued_goals::session::GoalEvaluator;
+use trued_goals::{SqlEngine, Goal};
+use trued_model::finding::Violation;
 
 static SERIAL: Mutex<()> = Mutex::const_new(());
 

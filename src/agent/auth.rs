@@ -5,10 +5,10 @@
 //! [`super::fencing`]. Errors name the mismatch but never include the grant.
 
 use super::trusted_keys::TrustedKeys;
-use crate::model::Millis;
-use crate::model::grant::{Action, Grant};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::Millis;
+use trued_model::grant::{Action, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};
 
@@ -149,7 +149,7 @@ mod tests {
     use super::super::layout::RootLayout;
     use super::super::testing::{credentials, grant, key};
     use super::*;
-    use crate::model::grant::{Endpoint, Role};
+    use trued_model::grant::{Endpoint, Role};
 
     const NOW: Millis = 1_000_000;
 

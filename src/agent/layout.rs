@@ -17,7 +17,7 @@
 //! ROOT/journal/pushes/<id>.json      prepared push, until it is finished
 //! ROOT/self-test/                    scratch files of the self-test
 //! ```
-use crate::model::id::RepositoryId;
+use trued_model::id::RepositoryId;
 use std::path::{Path, PathBuf};
 
 /// Builds the paths under an agent's root directory.

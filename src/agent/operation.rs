@@ -4,8 +4,8 @@
 //! such as a repository's write lock, are released only after it has fully stopped.
 
 use super::store::OperationContext;
-use crate::model::wire::{StreamMessage, OperationProgress, RpcError, RpcErrorCode};
-use crate::shutdown::Shutdown;
+use trued_model::wire::{StreamMessage, OperationProgress, RpcError, RpcErrorCode};
+use trued_runtime::shutdown::Shutdown;
 use axum::body::{Body, Bytes};
 use axum::http::header;
 use axum::response::{IntoResponse as _, Response};

@@ -5,7 +5,7 @@
 //! `git repack -d`. Ref updates and deletion exclude each other. Transfers of whole files are
 //! protected by the leases in `content::manifest`.
 
-use crate::model::id::RepositoryId;
+use trued_model::id::RepositoryId;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;

@@ -6,7 +6,7 @@
 use super::AgentError;
 use super::durable::{self, Durability};
 use super::layout::RootLayout;
-use crate::model::grant::Credentials;
+use trued_model::grant::Credentials;
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io;
@@ -140,7 +140,7 @@ fn lock(layout: &RootLayout) -> Result<File, AgentError> {
 ///
 /// # Errors
 /// Fails if the file cannot be locked for any other reason.
-pub(crate) fn lock_exclusive(file: &File) -> io::Result<bool> {
+pub fn lock_exclusive(file: &File) -> io::Result<bool> {
     let deadline = Instant::now() + LOCK_TIMEOUT;
     loop {
         match rustix::fs::flock(file, rustix::fs::FlockOperation::NonBlockingLockExclusive) {

@@ -1,4 +1,4 @@
-//! The agent's HTTP server: connection limits, the routes of [`wire`](crate::model::wire) and error
+//! The agent's HTTP server: connection limits, the routes of [`wire`](trued_model::wire) and error
 //! responses.
 //!
 //! Serves HTTP/1.1 and HTTP/2 without TLS. Header and body sizes are limited, and headers must
@@ -20,10 +20,10 @@ use super::push::PushSessions;
 use super::status::StatusMonitor;
 use super::store::ReplicaStore;
 use super::upload_pack::ActiveReads;
-use crate::model::grant::{Action, GRANT_HEADER};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{RpcError, RpcErrorCode};
-use crate::shutdown::{Shutdown, supervise, failpoint};
+use trued_model::grant::{Action, GRANT_HEADER};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::shutdown::{Shutdown, supervise, failpoint};
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Query, Request};
@@ -98,7 +98,7 @@ impl AgentState {
             (Some(value), None) => value.to_str().ok(),
             _ => None,
         };
-        self.authorizer.check(text, action, repository, crate::clock::now()).inspect_err(|error| {
+        self.authorizer.check(text, action, repository, trued_runtime::clock::now()).inspect_err(|error| {
             let repository = repository.map(|id| id.0);
             tracing::warn!(%action, repository.id = repository, why = error.message, "grant rejected");
         })

@@ -4,8 +4,8 @@
 //! repositories. Reported free space never exceeds that of the disk.
 
 use super::inventory::Inventory;
-use crate::model::humanize::{format_size_pair, format_size};
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::humanize::{format_size_pair, format_size};
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicI64, Ordering};

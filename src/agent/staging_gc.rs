@@ -8,7 +8,7 @@
 use super::fencing::EpochRegistry;
 use super::layout::RootLayout;
 use super::space::SpaceTracker;
-use crate::model::id::RepositoryId;
+use trued_model::id::RepositoryId;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -56,7 +56,7 @@ pub(super) async fn run(layout: RootLayout, space: Arc<SpaceTracker>, epochs: Ar
             if !due && max_bytes > 0 {
                 return Ok(0);
             }
-            let now = super::system_time(crate::clock::now());
+            let now = super::system_time(trued_runtime::clock::now());
             collect(&layout, now, max_bytes, |id| epochs.try_write(id?))
         });
         match cleared.await.map_err(io::Error::other).flatten() {

@@ -11,7 +11,7 @@ use super::layout::RootLayout;
 use super::root::{self, RootOwner};
 use super::space::SpaceTotals;
 use super::store::ReplicaStore;
-use crate::model::wire::AgentStatus;
+use trued_model::wire::AgentStatus;
 use std::ffi::OsString;
 use std::io;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -161,7 +161,7 @@ fn check_root(layout: &RootLayout, expected: &RootOwner) -> Option<String> {
 /// it, and reads still work.
 async fn self_test(store: &Arc<ReplicaStore>, cancel: &CancellationToken) -> Result<(), String> {
     let directory = store.layout.self_test();
-    let (file, timestamp) = (directory.join("written"), crate::clock::now().to_string());
+    let (file, timestamp) = (directory.join("written"), trued_runtime::clock::now().to_string());
     let written = tokio::task::spawn_blocking(move || durable::write(&file, timestamp.as_bytes(), Durability::Durable));
     match written.await.map_err(io::Error::other).flatten() {
         Err(error) if error.kind() == io::ErrorKind::StorageFull => return Ok(()),

@@ -42,10 +42,10 @@ pub use self::push::{
 
 use self::refs::RefSnapshot;
 use super::store::{SourceReplica, ReplicaStore, OperationContext};
-use crate::model::Millis;
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{
+use trued_model::Millis;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
     ChecksumResponse, CopyResponse, ReplicaIdentity, ImportResponse, ImportRequest, Manifest, PackResponse, PurgeResponse,
     PurgeRequest, QuarantineResponse, QuarantinePage, QuarantineRequest, RpcError, RpcErrorCode, RepackResponse,
     ReplicateRequest, ResyncRequest, SalvageRequest, VerifyResponse,
@@ -239,7 +239,7 @@ pub async fn highest_repository_id(store: &ReplicaStore) -> Result<RepositoryId,
     .await
 }
 
-/// Returns HEAD and all refs in the text format of [`wire`](crate::model::wire).
+/// Returns HEAD and all refs in the text format of [`wire`](trued_model::wire).
 ///
 /// # Errors
 /// Returns `NotFound` or `Corrupt`.

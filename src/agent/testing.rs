@@ -1,8 +1,8 @@
 //! Helpers for the agent's tests: deterministic keys, grants and credentials.
 
-use crate::model::checksum::ChecksumKey;
-use crate::model::grant::{Action, Endpoint, Credentials, Grant, Component, Role};
-use crate::model::id::RepositoryId;
+use trued_model::checksum::ChecksumKey;
+use trued_model::grant::{Action, Endpoint, Credentials, Grant, Component, Role};
+use trued_model::id::RepositoryId;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::SigningKey;

@@ -6,8 +6,8 @@
 
 use super::durable::{self, Durability};
 use super::layout::RootLayout;
-use crate::model::grant::{Credentials, Component, Role};
-use crate::model::wire::{TrustedComponents, RpcError, RpcErrorCode};
+use trued_model::grant::{Credentials, Component, Role};
+use trued_model::wire::{TrustedComponents, RpcError, RpcErrorCode};
 use ed25519_dalek::VerifyingKey;
 use serde::{Deserialize, Serialize};
 use std::collections::HashMap;

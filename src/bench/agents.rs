@@ -5,16 +5,16 @@
 //! respond for any repository after a simulated network and disk delay, and accept every grant. An
 //! unreachable agent never responds, like a machine without power.
 
-use crate::database::{Database, fileservers, synthetic_fleet};
-use crate::model::rng::Rng;
-use crate::model::checksum::Checksum;
-use crate::model::fleet::Fileserver;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::{
+use trued_db::{Database, fileservers, synthetic_fleet};
+use trued_model::rng::Rng;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::Fileserver;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::{
     ChecksumResponse, CopyResponse, InventoryPage, StreamMessage, TrustedComponents, OperationProgress, QuarantineResponse, QuarantinePage,
     RpcError, RpcErrorCode, RepackResponse, AgentStatus, VerifyResponse,
 };
-use crate::shutdown::Shutdown;
+use trued_runtime::shutdown::Shutdown;
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Request, State};

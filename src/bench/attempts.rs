@@ -6,16 +6,16 @@
 
 use super::agents::{self, AgentBehaviour};
 use super::meter::{ResourceUsage, ResourceMeter, ratio};
-use crate::controller::{HeartbeatConfig, ControllerSettings};
-use crate::database::synthetic_fleet::{self, SyntheticFleet};
-use crate::database::{Database, attempts};
-use crate::goal::session::{RecheckBatcher, GoalEvaluator};
-use crate::goal::builtin;
-use crate::goal::value::ParamValue;
-use crate::model::attempt::{AttemptEvent, AttemptOutcome, Step};
-use crate::model::rng::Rng;
-use crate::queue::{self, AttemptHandler, ReconcileTrigger, RedisTransport, RedisSettings, AttemptNotifier, WorkerPoolConfig};
-use crate::shutdown::Shutdown;
+use trued_controller::{HeartbeatConfig, ControllerSettings};
+use trued_db::synthetic_fleet::{self, SyntheticFleet};
+use trued_db::{Database, attempts};
+use trued_goals::session::{RecheckBatcher, GoalEvaluator};
+use trued_goals::builtin;
+use trued_goals::value::ParamValue;
+use trued_model::attempt::{AttemptEvent, AttemptOutcome, Step};
+use trued_model::rng::Rng;
+use trued_queue::{AttemptHandler, ReconcileTrigger, RedisTransport, RedisSettings, AttemptNotifier, WorkerPoolConfig};
+use trued_runtime::shutdown::Shutdown;
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use serde::Serialize;
@@ -118,7 +118,7 @@ async fn start_components(
         };
         let (work, db, notifier) = (worker(db.clone(), &trigger, completed)?, db.clone(), notifier.clone());
         let (rng, stop) = (Arc::clone(&rng), shutdown.token());
-        shutdown.spawn_once(async move { queue::run(workers, db, &notifier, work, rng, stop).await });
+        shutdown.spawn_once(async move { trued_queue::run(workers, db, &notifier, work, rng, stop).await });
     }
     Ok(())
 }

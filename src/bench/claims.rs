@@ -4,11 +4,11 @@
 //! same background noise and the same number of dead rows.
 
 use super::{median, ms};
-use crate::database::synthetic_fleet::{self, SyntheticFleet};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{Database, attempts, findings};
-use crate::model::attempt::{AttemptEvent, AttemptOutcome, Plan, Step};
-use crate::model::finding::Finding;
+use trued_db::synthetic_fleet::{self, SyntheticFleet};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, attempts, findings};
+use trued_model::attempt::{AttemptEvent, AttemptOutcome, Plan, Step};
+use trued_model::finding::Finding;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 

@@ -4,7 +4,7 @@
 //! processes are counted, so the server must have no other users. The kernel's resolution is 10 ms,
 //! so short operations must be repeated.
 
-use crate::database::{Database, Result, synthetic_fleet};
+use trued_db::{Database, Result, synthetic_fleet};
 use std::time::Duration;
 
 /// The kernel's clock tick.

@@ -4,14 +4,14 @@
 //! rate limit. After each round its attempts are completed and made due again, so every round has
 //! the same load.
 
-use crate::bench::cpu::resident_bytes;
-use crate::bench::{controller, ms};
-use crate::controller::ControllerSettings;
-use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
-use crate::database::{Database, attempts, synthetic_fleet};
-use crate::model::attempt::{AttemptEvent, AttemptOutcome};
-use crate::queue::{ReconcileTrigger, AttemptNotifier};
-use crate::repair::{RepairSet, library};
+use crate::cpu::resident_bytes;
+use crate::{controller, ms};
+use trued_controller::ControllerSettings;
+use trued_db::scratch::{SyntheticBacklog, ScratchDatabase};
+use trued_db::{Database, attempts, synthetic_fleet};
+use trued_model::attempt::{AttemptEvent, AttemptOutcome};
+use trued_queue::{ReconcileTrigger, AttemptNotifier};
+use trued_planner::{RepairSet, library};
 use serde::Serialize;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

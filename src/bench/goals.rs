@@ -6,11 +6,11 @@
 
 use super::cpu::CpuClock;
 use super::{median, ms};
-use crate::database::{Database, synthetic_fleet, candidates};
-use crate::goal::session::GoalEvaluator;
-use crate::goal::{Goal, builtin};
-use crate::model::Millis;
-use crate::model::finding::Violation;
+use trued_db::{Database, synthetic_fleet, candidates};
+use trued_goals::session::GoalEvaluator;
+use trued_goals::{Goal, builtin};
+use trued_model::Millis;
+use trued_model::finding::Violation;
 use anyhow::Context as _;
 use serde::Serialize;
 use std::path::PathBuf;

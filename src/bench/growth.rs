@@ -2,8 +2,8 @@
 
 use super::goals::{self, GoalCost, GoalCosts};
 use super::meter::ratio;
-use crate::database::Database;
-use crate::database::synthetic_fleet::SyntheticFleet;
+use trued_db::Database;
+use trued_db::synthetic_fleet::SyntheticFleet;
 use serde::Serialize;
 
 /// Goal costs at one fleet size.

@@ -8,22 +8,22 @@ use super::agents::{self, SimulatedAgents, AgentBehaviour};
 use super::isolated_runtime::IsolatedRuntime;
 use super::meter::{ResourceUsage, ResourceMeter, ratio};
 use super::{credentials, ms, cpu};
-use crate::controller::ControllerSettings;
-use crate::database::evaluations::{self, EvaluationRow};
-use crate::database::{Database, Engine, fileservers, synthetic_fleet};
-use crate::fleet::AgentClient;
-use crate::goal::Goal;
-use crate::goal::session::{RecheckBatcher, GoalEvaluator};
-use crate::goal::builtin;
-use crate::model::Millis;
-use crate::model::rng::Rng;
-use crate::model::finding::Subject;
-use crate::model::id::FileserverId;
-use crate::queue::{ReconcileTrigger, AttemptNotifier};
-use crate::repair::library;
-use crate::shutdown::Shutdown;
-use crate::telemetry::metrics::loops::LoopMetrics;
-use crate::worker::{self, ProgramRunner, Recheck, Worker};
+use trued_controller::ControllerSettings;
+use trued_db::evaluations::{self, EvaluationRow};
+use trued_db::{Database, Engine, fileservers, synthetic_fleet};
+use trued_rpc::AgentClient;
+use trued_goals::Goal;
+use trued_goals::session::{RecheckBatcher, GoalEvaluator};
+use trued_goals::builtin;
+use trued_model::Millis;
+use trued_model::rng::Rng;
+use trued_model::finding::Subject;
+use trued_model::id::FileserverId;
+use trued_queue::{ReconcileTrigger, AttemptNotifier};
+use trued_planner::library;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
+use trued_worker::{ProgramRunner, Recheck, Worker};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use serde::Serialize;
@@ -172,7 +172,7 @@ pub async fn run(db: &Database, scenario: &LossScenario, log: impl Fn(&str)) -> 
 
 /// Opens a separate pool on PostgreSQL, because connections belong to the runtime that opened them.
 /// SQLite shares the handle.
-async fn separate_pool(db: &Database) -> crate::database::Result<Database> {
+async fn separate_pool(db: &Database) -> trued_db::Result<Database> {
     match db.engine() {
         Engine::Sqlite => Ok(db.clone()),
         Engine::Postgres => Database::open(db.url()).await,
@@ -200,7 +200,7 @@ async fn start_components(
     let controller = super::controller(db, goals, &repairs, settings, &notifier, &trigger).await?;
     let worker = Worker {
         name: "bench".into(),
-        settings: worker::WorkerSettings { concurrency: scenario.concurrency, ..worker::WorkerSettings::default() },
+        settings: trued_worker::WorkerSettings { concurrency: scenario.concurrency, ..trued_worker::WorkerSettings::default() },
         database: separate_pool(db).await?,
         agents: AgentClient::new(&credentials())?,
         repairs: repairs.into(),
@@ -306,7 +306,7 @@ async fn simulate_loss(
             fake_agents.set_unreachable(BTreeSet::new());
             down = false;
         }
-        let brakes = crate::database::circuit_breakers::all(db).await?;
+        let brakes = trued_db::circuit_breakers::all(db).await?;
         report.breakers.extend(brakes.into_iter().filter(|brake| brake.tripped).map(|brake| brake.name));
         let rows: Vec<_> = evaluations::history(db, GOAL, i64::MAX, 100).await?;
         let rows: Vec<_> = rows.into_iter().filter(|poll| poll.started_at >= failed_at).collect();

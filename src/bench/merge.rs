@@ -2,11 +2,11 @@
 //! findings.
 
 use super::{median, ms};
-use crate::database::findings::{FindingMerge, MergeParams, MergeSummary};
-use crate::database::{Database, synthetic_fleet};
-use crate::model::finding::{Violation, PlanHints, Subject};
-use crate::model::goal::SubjectKind;
-use crate::model::id::RepositoryId;
+use trued_db::findings::{FindingMerge, MergeParams, MergeSummary};
+use trued_db::{Database, synthetic_fleet};
+use trued_model::finding::{Violation, PlanHints, Subject};
+use trued_model::goal::SubjectKind;
+use trued_model::id::RepositoryId;
 use serde::Serialize;
 use std::time::{Duration, Instant};
 
@@ -79,7 +79,7 @@ fn slowdown(batches: &[Duration]) -> f64 {
     ms(median(batches[batches.len() - tenth..].to_vec())) / ms(median(batches[..tenth].to_vec()))
 }
 
-fn merge_target(began_at: crate::model::Millis) -> MergeParams {
+fn merge_target(began_at: trued_model::Millis) -> MergeParams {
     MergeParams {
         goal: GOAL.to_owned(),
         digest: String::new(),

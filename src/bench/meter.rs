@@ -2,7 +2,7 @@
 
 use super::ms;
 use super::cpu::CpuClock;
-use crate::database::{Database, Result, synthetic_fleet};
+use trued_db::{Database, Result, synthetic_fleet};
 use serde::Serialize;
 use std::time::Duration;
 

@@ -4,13 +4,13 @@
 //! Rounds alternate between them so that both see the same background noise.
 
 use super::{median, ms};
-use crate::database::pushes::{self, PushHandle, OpenOutcome, OpenPushRequest};
-use crate::database::repositories;
-use crate::database::synthetic_fleet::{self, SyntheticFleet};
-use crate::database::scratch::ScratchDatabase;
-use crate::model::checksum::Checksum;
-use crate::model::fleet::ReplicaState;
-use crate::model::id::RepositoryId;
+use trued_db::pushes::{self, PushHandle, OpenOutcome, OpenPushRequest};
+use trued_db::repositories;
+use trued_db::synthetic_fleet::{self, SyntheticFleet};
+use trued_db::scratch::ScratchDatabase;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::ReplicaState;
+use trued_model::id::RepositoryId;
 use anyhow::Context as _;
 use serde::Serialize;
 use std::time::{Duration, Instant};

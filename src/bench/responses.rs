@@ -6,18 +6,18 @@
 //! process. One warm-up request per target prepares its statements.
 
 use super::{median, ms};
-use crate::database::goals::{self, GoalRegistration};
-use crate::database::report::{self, BacklogFilter};
-use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
-use crate::database::{Database, synthetic_fleet};
-use crate::goal::library::GoalEntry;
-use crate::goal::session::GoalEvaluator;
-use crate::goal::{Goal, builtin};
-use crate::http::auth::AuthConfig;
-use crate::http::{ApiState, ApiHooks, ConfiguredLimits, bind, router, serve, v1};
-use crate::model::checksum::ChecksumKey;
-use crate::repair::library;
-use crate::shutdown::Shutdown;
+use trued_db::goals::{self, GoalRegistration};
+use trued_db::report::{self, BacklogFilter};
+use trued_db::scratch::{SyntheticBacklog, ScratchDatabase};
+use trued_db::{Database, synthetic_fleet};
+use trued_goals::library::GoalEntry;
+use trued_goals::session::GoalEvaluator;
+use trued_goals::{Goal, builtin};
+use trued_api::auth::AuthConfig;
+use trued_api::{ApiState, ApiHooks, ConfiguredLimits, bind, router, serve, v1};
+use trued_model::checksum::ChecksumKey;
+use trued_planner::library;
+use trued_runtime::shutdown::Shutdown;
 use axum::Router;
 use axum::body::{Body, to_bytes};
 use axum::extract::ConnectInfo;

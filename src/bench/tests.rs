@@ -1,8 +1,8 @@
 //! Tests of the benchmark helpers, and of query plans and goals on synthetic fleets.
 
 use super::*;
-use crate::database::scratch::ScratchDatabase;
-use crate::database::tests::postgres;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::postgres;
 
 mod under_replicated;
 mod quarantine_retention;
@@ -19,7 +19,7 @@ async fn engines() -> impl Iterator<Item = ScratchDatabase> {
 
 #[test]
 fn every_page_is_measured() {
-    let routes = include_str!("../http/ui.rs").lines().filter(|line| line.contains(", get("));
+    let routes = include_str!("../api/ui.rs").lines().filter(|line| line.contains(", get("));
     let pages: Vec<_> = routes.filter_map(|line| line.split('"').nth(1)).collect();
     assert_eq!(pages, responses::PAGES);
 }

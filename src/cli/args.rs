@@ -28,8 +28,8 @@ pub use work::{
     RepairCommand, RepairSubcommand, WatchArgs,
 };
 
-use crate::config::value;
-use crate::telemetry::LogFormat;
+use trued_config::value;
+use trued_runtime::telemetry::LogFormat;
 use clap::{Args, Parser, Subcommand, ValueEnum};
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -5,9 +5,9 @@ use super::client::ApiClient;
 use super::failure::{Exit, CliError};
 use super::output::{self, format_duration, size};
 use super::watch::watch;
-use crate::database::report::LiveAttemptRow;
-use crate::http::types::{AttemptList, CancelAttemptRequest, ChangeResponse};
-use crate::model::Millis;
+use trued_db::report::LiveAttemptRow;
+use trued_api::types::{AttemptList, CancelAttemptRequest, ChangeResponse};
+use trued_model::Millis;
 
 /// Runs `trued attempts`.
 ///

@@ -4,8 +4,8 @@ use super::args::{AuditArgs, GlobalArgs};
 use super::client::ApiClient;
 use super::failure::Exit;
 use super::output::{self, format_timestamp};
-use crate::http::types::{AuditList, AuditLogEntry};
-use crate::model::Millis;
+use trued_api::types::{AuditList, AuditLogEntry};
+use trued_model::Millis;
 
 /// Runs `trued audit`.
 ///

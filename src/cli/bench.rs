@@ -4,13 +4,13 @@ use super::args::{BenchCommand, BenchSubcommand, GlobalArgs, LossBenchArgs, Benc
 use super::failure::{Exit, CliError};
 use super::output::{self, format_number, size, table};
 use super::{migrate, settings};
-use crate::bench::agents::AgentBehaviour;
-use crate::bench::meter::ratio;
-use crate::bench::{responses, attempts, claims, dispatch, goals, growth, loss, merge, push_cost};
-use crate::config::value;
-use crate::database::synthetic_fleet::{self, SyntheticFleet};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{Database, fileservers};
+use trued_bench::agents::AgentBehaviour;
+use trued_bench::meter::ratio;
+use trued_bench::{responses, attempts, claims, dispatch, goals, growth, loss, merge, push_cost};
+use trued_config::value;
+use trued_db::synthetic_fleet::{self, SyntheticFleet};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, fileservers};
 use serde_json::json;
 use std::time::{Duration, Instant};
 

@@ -5,7 +5,7 @@ mod transport;
 use super::args::GlobalArgs;
 use super::failure::{Exit, CliError};
 use super::settings;
-use crate::http::error::ApiError;
+use trued_api::error::ApiError;
 use axum::body::Body;
 use axum::http::{Method, Request, header};
 use transport::{TransportError, ApiTransport};

@@ -5,11 +5,11 @@ use super::client::ApiClient;
 use super::confirm::confirm_by_name;
 use super::failure::{Exit, CliError};
 use super::{credentials, migrate, output, settings};
-use crate::database::audit::AuditEvent as Audited;
-use crate::database::components;
-use crate::http::components::check_name;
-use crate::http::types::{AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest};
-use crate::model::grant::Role;
+use trued_db::audit::AuditEvent as Audited;
+use trued_db::components;
+use trued_api::components::check_name;
+use trued_api::types::{AddComponentRequest, ChangeResponse, FleetMembership, RevokeComponentRequest};
+use trued_model::grant::Role;
 
 /// Runs `trued part`.
 ///

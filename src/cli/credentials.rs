@@ -3,10 +3,10 @@
 //! Secrets are generated locally from the system RNG. Only the public key is sent to the API.
 
 use super::failure::CliError;
-use crate::database::fleet::FleetIdentity;
-use crate::database::{Database, components};
-use crate::model::checksum::ChecksumKey;
-use crate::model::grant::{Credentials, Component, Role};
+use trued_db::fleet::FleetIdentity;
+use trued_db::{Database, components};
+use trued_model::checksum::ChecksumKey;
+use trued_model::grant::{Credentials, Component, Role};
 use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;

@@ -13,14 +13,13 @@ pub mod route;
 use super::args::{AgentArgs, GlobalArgs, RouterArgs, ServeArgs, WorkerArgs};
 use super::failure::{Exit, CliError};
 use super::{credentials, migrate, settings};
-use crate::agent::{self, AgentError, Listen, AgentOptions, PushSettings, InventoryScanSettings};
-use crate::config::Config;
-use crate::http;
-use crate::model::rng::Rng;
-use crate::model::grant::Role;
-use crate::queue::ReconcileTrigger;
-use crate::shutdown::Shutdown;
-use crate::telemetry::metrics::Metrics;
+use trued_agent::{AgentError, Listen, AgentOptions, PushSettings, InventoryScanSettings};
+use trued_config::Config;
+use trued_model::rng::Rng;
+use trued_model::grant::Role;
+use trued_queue::ReconcileTrigger;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::Metrics;
 use wiring::{ProcessContext, ControllerInputs};
 use api_listener::ApiListener;
 use std::sync::Arc;
@@ -78,7 +77,7 @@ pub async fn serve(global: &GlobalArgs, args: ServeArgs) -> anyhow::Result<Exit>
         credentials::check_fleet(path, worker, &fleet)?;
     }
     let revoked = match &worker {
-        Some(credentials) => crate::database::components::is_revoked(&db, &credentials.component.id).await?,
+        Some(credentials) => trued_db::components::is_revoked(&db, &credentials.component.id).await?,
         None => false,
     };
     if revoked {
@@ -119,7 +118,7 @@ pub async fn worker(global: &GlobalArgs, args: WorkerArgs) -> anyhow::Result<Exi
     let goals = files::directory(&layers, &config);
     let timing = ShutdownTiming::from_config(&config, false, true);
     let metrics_listener = match config.worker.metrics_listen {
-        Some(address) => Some(http::bind(address, &layers.describe_source("worker.listen", None)).await?),
+        Some(address) => Some(trued_api::bind(address, &layers.describe_source("worker.listen", None)).await?),
         None => None,
     };
     let runtime = ProcessContext::new(global, config, db, fleet, goals).await?;
@@ -147,10 +146,10 @@ pub async fn router(global: &GlobalArgs, args: RouterArgs) -> anyhow::Result<Exi
     let url = settings::require_database_url(config.database_url.clone())?;
     let credentials = credentials::read(&args.credentials, Role::Router)?;
     let listen_source = layers.describe_source("router.listen", Some("--listen"));
-    let listener = http::bind_anywhere(config.router.listen, &listen_source).await?;
+    let listener = trued_api::bind_anywhere(config.router.listen, &listen_source).await?;
     let (metrics, router_metrics) = Metrics::with_router();
     let metrics_listener = match config.router.metrics_listen {
-        Some(address) => Some((http::bind(address, &layers.describe_source("router.pages", None)).await?, metrics)),
+        Some(address) => Some((trued_api::bind(address, &layers.describe_source("router.pages", None)).await?, metrics)),
         None => None,
     };
     let authorizer = route::authorizer(&config.router, route::anonymous_access(&config.router))?;
@@ -212,7 +211,7 @@ pub async fn agent(global: &GlobalArgs, args: AgentArgs) -> anyhow::Result<Exit>
         }
         stop.cancel();
     });
-    agent::run(options, shutdown.token(), |address| {
+    trued_agent::run(options, shutdown.token(), |address| {
         notify::ready(&shutdown);
         // Under `trued up`, the parent prints the addresses.
         if !has_parent {

@@ -9,13 +9,13 @@ use super::confirm::confirm_by_name;
 use super::command_hint::command;
 use super::failure::{Exit, CliError};
 use super::output::{self, format_estimate, counted, format_timestamp, format_number, size};
-use crate::clock;
-use crate::config::value;
-use crate::http::types::{
+use trued_runtime::clock;
+use trued_config::value;
+use trued_api::types::{
     MaintenanceLeaseRequest, ChangeResponse, ChangeRequest, DrainList, DrainDetails, EvacuateRequest, FileserverDetails, MaintenanceLeaseResponse, ReleaseLeaseRequest, SetIntentRequest,
 };
-use crate::model::Millis;
-use crate::model::fleet::{Health, Intent};
+use trued_model::Millis;
+use trued_model::fleet::{Health, Intent};
 use std::collections::BTreeSet;
 use std::fmt::Write as _;
 use std::slice;

@@ -2,9 +2,9 @@
 
 use super::args::slips::with_reason;
 use super::output::escape_control_chars;
-use crate::config::ConfigError;
-use crate::database::{DatabaseError, error};
-use crate::http::ListenError;
+use trued_config::ConfigError;
+use trued_db::{DatabaseError, error};
+use trued_api::ListenError;
 use sqlx::error::DatabaseError as _;
 use sqlx::postgres::PgDatabaseError;
 use sqlx::sqlite::SqliteError;

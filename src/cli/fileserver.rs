@@ -5,15 +5,15 @@ use super::client::ApiClient;
 use super::failure::{Exit, CliError};
 use super::output::{self, format_timestamp, format_optional_timestamp, format_number, size, yes_no};
 use super::{drain, credentials, migrate, settings};
-use crate::clock;
-use crate::database::audit::AuditEvent as Audited;
-use crate::database::{fileservers, components};
-use crate::http::components::check_name;
-use crate::http::types::{
+use trued_runtime::clock;
+use trued_db::audit::AuditEvent as Audited;
+use trued_db::{fileservers, components};
+use trued_api::components::check_name;
+use trued_api::types::{
     AddFileserverRequest, ChangeResponse, FleetMembership, FileserverList, FileserverSummary, FileserverDetails, SetIntentRequest, SetUrlRequest,
 };
-use crate::model::fleet::Intent;
-use crate::model::grant::Role;
+use trued_model::fleet::Intent;
+use trued_model::grant::Role;
 
 /// Runs `trued fileserver`.
 ///

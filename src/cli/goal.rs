@@ -6,16 +6,16 @@ use super::client::ApiClient;
 use super::command_hint::command;
 use super::failure::{Exit, CliError};
 use super::output::{self, format_duration, truncate, format_timestamp, format_optional_timestamp};
-use crate::clock;
-use crate::config::value;
-use crate::http::types::{
+use trued_runtime::clock;
+use trued_config::value;
+use trued_api::types::{
     ApproveRequest, EvaluateGoalsResponse, ChangeResponse, EvaluateGoalsRequest, GoalList, GoalDetails, GoalSummary, GoalRun, RunningVersion, PauseGoalRequest,
     OverrideDetails, FleetStatus,
 };
-use crate::model::Millis;
-use crate::model::humanize::pluralize;
-use crate::model::finding::{Violation, PlanHints, DUPLICATE_SUBJECT_HINT, Subject};
-use crate::model::goal::{GoalState, Severity};
+use trued_model::Millis;
+use trued_model::humanize::pluralize;
+use trued_model::finding::{Violation, PlanHints, DUPLICATE_SUBJECT_HINT, Subject};
+use trued_model::goal::{GoalState, Severity};
 use serde::Serialize;
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};

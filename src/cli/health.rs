@@ -5,7 +5,7 @@ use super::client::ApiClient;
 use super::failure::Exit;
 use super::goal::overrides::parse_end;
 use super::output;
-use crate::http::types::{ChangeResponse, ChangeRequest, MuteRequest};
+use trued_api::types::{ChangeResponse, ChangeRequest, MuteRequest};
 
 /// Runs `trued health`.
 ///

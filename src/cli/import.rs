@@ -15,13 +15,13 @@ use super::args::{ChangeArgs, GlobalArgs, ImportArgs, OutputFormat};
 use super::client::ApiClient;
 use super::failure::{Exit, CliError, format_chain};
 use super::output::{self, size};
-use crate::fleet::Importer;
-use crate::http::types::{
+use trued_rpc::Importer;
+use trued_api::types::{
     ChangeResponse, CompareResponse, FinishImportRequest, ImportTarget, ImportPlan, PlanImportRequest, RepositoryDetails,
 };
-use crate::model::fleet::ObjectFormat;
-use crate::model::grant::SignedReceipt;
-use crate::model::wire::{ReplicaIdentity, ImportRequest};
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::SignedReceipt;
+use trued_model::wire::{ReplicaIdentity, ImportRequest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::future::join_all;

@@ -13,10 +13,10 @@ mod walk;
 use super::args::{InventoryArgs, GlobalArgs, InventoryCommand, InventorySubcommand};
 use super::failure::{Exit, CliError};
 use super::{credentials, settings};
-use crate::config::value::mask_url;
-use crate::database::{Database, SchemaState, fileservers};
-use crate::fleet::AgentClient;
-use crate::model::grant::{Endpoint, Credentials, Role};
+use trued_config::value::mask_url;
+use trued_db::{Database, SchemaState, fileservers};
+use trued_rpc::AgentClient;
+use trued_model::grant::{Endpoint, Credentials, Role};
 use std::path::PathBuf;
 
 /// Runs `trued inventory`.
@@ -67,7 +67,7 @@ impl InventoryContext {
         }
         // Use the database's clock, because agents reject grants signed with a clock that is behind
         // theirs.
-        let clock = crate::clock::SyncedClock::default();
+        let clock = trued_runtime::clock::SyncedClock::default();
         clock.sync(db.now().await?);
         let agents = AgentClient::new(&controller)?.with_clock(&clock);
         Ok(Self { db, controller, agents })

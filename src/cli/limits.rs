@@ -4,9 +4,9 @@ use super::args::{GlobalArgs, LimitSubcommand, LimitsCommand};
 use super::client::ApiClient;
 use super::failure::{Exit, CliError};
 use super::output::{self, format_duration};
-use crate::clock;
-use crate::http::types::{ChangeResponse, LimitList, LimitDetails, SetLimit};
-use crate::model::Millis;
+use trued_runtime::clock;
+use trued_api::types::{ChangeResponse, LimitList, LimitDetails, SetLimit};
+use trued_model::Millis;
 
 /// Runs `trued limits`.
 ///

@@ -3,11 +3,11 @@
 use super::args::{GlobalArgs, MigrateArgs};
 use super::failure::{Exit, CliError, exit_code_of, format_chain};
 use super::{credentials, output, settings};
-use crate::config::Config;
-use crate::config::value::mask_url;
-use crate::database::goals_role::{self, RoleStatus};
-use crate::database::{Database, SchemaState, dashboards_role, fleet};
-use crate::model::checksum::ChecksumKey;
+use trued_config::Config;
+use trued_config::value::mask_url;
+use trued_db::goals_role::{self, RoleStatus};
+use trued_db::{Database, SchemaState, dashboards_role, fleet};
+use trued_model::checksum::ChecksumKey;
 use anyhow::Context as _;
 use std::path::Path;
 

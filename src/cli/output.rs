@@ -5,9 +5,9 @@
 pub mod formats;
 
 use super::args::OutputFormat;
-use crate::model::Millis;
-use crate::model::humanize::pluralize;
-pub use crate::model::humanize::{format_duration, truncate, escape_control_chars, format_number};
+use trued_model::Millis;
+use trued_model::humanize::pluralize;
+pub use trued_model::humanize::{format_duration, truncate, escape_control_chars, format_number};
 use comfy_table::presets::NOTHING;
 use comfy_table::{ContentArrangement, Table};
 use formats::OrderedJson;

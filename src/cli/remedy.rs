@@ -1,9 +1,9 @@
 //! Hints for repositories whose replication factor exceeds the number of eligible fileservers.
 
 use super::args::slips::shell;
-use crate::database::report::BacklogRow;
-use crate::model::humanize::format_count;
-use crate::model::finding::Deferral;
+use trued_db::report::BacklogRow;
+use trued_model::humanize::format_count;
+use trued_model::finding::Deferral;
 
 /// Explains why a new repository is under-replicated and how to fix it.
 #[must_use]

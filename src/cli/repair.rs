@@ -5,9 +5,9 @@ use super::client::ApiClient;
 use super::failure::Exit;
 use super::output::{self, format_duration};
 use super::daemon::files::repair_files;
-use crate::http::types::{RepairList, RepairDetails};
-use crate::model::humanize::format_count;
-use crate::repair::{Repair, library};
+use trued_api::types::{RepairList, RepairDetails};
+use trued_model::humanize::format_count;
+use trued_planner::{Repair, library};
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
 

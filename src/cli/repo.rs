@@ -5,10 +5,10 @@ use super::client::ApiClient;
 use super::failure::Exit;
 use super::import;
 use super::output::{self, format_timestamp, format_optional_timestamp, size, yes_no};
-use crate::clock;
-use crate::http::types::{ChangeResponse, RepositoryList, RepositorySummary, RepositoryDetails, SetHeadRequest, SetReplicationFactorRequest};
-use crate::model::humanize::format_count;
-use crate::model::fleet::quorum;
+use trued_runtime::clock;
+use trued_api::types::{ChangeResponse, RepositoryList, RepositorySummary, RepositoryDetails, SetHeadRequest, SetReplicationFactorRequest};
+use trued_model::humanize::format_count;
+use trued_model::fleet::quorum;
 
 mod lifecycle;
 mod scrub;

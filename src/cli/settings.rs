@@ -3,9 +3,9 @@
 use super::args::{ConfigCommand, ConfigSubcommand, GlobalArgs};
 use super::failure::{Exit, CliError};
 use super::output;
-use crate::config::value::mask_url;
-use crate::config::{Config, ConfigError, ConfiguredGoalOverride, ConfigLayers};
-use crate::goal::overrides::GoalOverride;
+use trued_config::value::mask_url;
+use trued_config::{Config, ConfigError, ConfiguredGoalOverride, ConfigLayers};
+use trued_goals::overrides::GoalOverride;
 use std::path::{Path, PathBuf};
 use std::sync::Once;
 

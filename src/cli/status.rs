@@ -6,13 +6,13 @@ use super::command_hint::command;
 use super::failure::Exit;
 use super::output::{self, format_duration, format_estimate, counted, truncate, format_number, wrap_text};
 use super::watch::watch;
-use crate::clock;
-use crate::http::health_checks::muted;
-use crate::http::types::{
+use trued_runtime::clock;
+use trued_api::health_checks::muted;
+use trued_api::types::{
     BacklogForecast, CircuitBreakerStatus, GoalForecast, GoalSummary, HealthCode, MutedCode, BackpressureStatus, FleetStatus, needs_attention,
 };
-use crate::model::Millis;
-use crate::model::goal::GoalState;
+use trued_model::Millis;
+use trued_model::goal::GoalState;
 use std::fmt::Write as _;
 
 mod fleet;

@@ -2,9 +2,9 @@
 
 use super::output::{format_duration, counted, single_line, format_timestamp};
 use super::remedy::waits_for;
-use crate::database::report::{AttemptRow, BacklogRow, ClosedFindingRow};
-use crate::http::types::FindingDetails;
-use crate::model::Millis;
+use trued_db::report::{AttemptRow, BacklogRow, ClosedFindingRow};
+use trued_api::types::FindingDetails;
+use trued_model::Millis;
 use std::fmt::Write as _;
 
 /// Renders a finding's timeline as text.
@@ -80,7 +80,7 @@ fn format_attempt(row: &AttemptRow, now: Millis) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::finding::FindingState;
+    use trued_model::finding::FindingState;
 
     #[test]
     fn renders_evidence_wait_reason_and_attempts() {

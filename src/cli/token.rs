@@ -5,12 +5,12 @@ use super::client::ApiClient;
 use super::failure::{Exit, CliError};
 use super::output::{self, format_timestamp, format_optional_timestamp};
 use super::{migrate, settings};
-use crate::config::value;
-use crate::database::audit::{self, AuditEvent};
-use crate::http::types::{ChangeResponse, CreateTokenRequest, RevokeTokenRequest, TokenList, CreateTokenResponse, TokenDetails};
-use crate::http::tokens::issue_token;
-use crate::model::Millis;
-use crate::model::operator::Operator;
+use trued_config::value;
+use trued_db::audit::{self, AuditEvent};
+use trued_api::types::{ChangeResponse, CreateTokenRequest, RevokeTokenRequest, TokenList, CreateTokenResponse, TokenDetails};
+use trued_api::tokens::issue_token;
+use trued_model::Millis;
+use trued_model::operator::Operator;
 
 /// Runs `trued token`.
 ///

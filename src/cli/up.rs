@@ -18,14 +18,13 @@ use super::daemon::wiring::{ProcessContext, ControllerInputs};
 use super::daemon::api_listener::ApiListener;
 use super::daemon::{SHUTDOWN_TIMEOUT, sighup, notify, wait_for_signal};
 use super::{command_hint, migrate, output, settings};
-use crate::config::{Config, ConfigLayers};
-use crate::database::{Database, fileservers};
-use crate::goal::library::write_builtin;
-use crate::model::Millis;
-use crate::repair;
-use crate::shutdown::Shutdown;
-use crate::telemetry::EVENT;
-use crate::telemetry::metrics::Metrics;
+use trued_config::{Config, ConfigLayers};
+use trued_db::{Database, fileservers};
+use trued_goals::library::write_builtin;
+use trued_model::Millis;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::EVENT;
+use trued_runtime::telemetry::metrics::Metrics;
 use anyhow::Context as _;
 use child::AgentSupervisor;
 use directory::DataDirectory;
@@ -141,7 +140,7 @@ fn directories(layers: &ConfigLayers, config: &Config, data: &DataDirectory) -> 
     }
     if layers.is_default("repairs.directory") {
         let repairs = data.path().join("repairs");
-        repair::library::write_shipped(&repairs)
+        trued_planner::library::write_shipped(&repairs)
             .with_context(|| format!("writing repairs to {}", repairs.display()))?;
         found.repairs = Some(repairs);
         modified.extend(builtin_files::upgrade(data.path(), builtin_files::repairs())?);
@@ -168,7 +167,7 @@ fn share_of_disk(data: &Path, agents: usize) -> anyhow::Result<i64> {
 async fn open_database(
     config: &Config,
     data: &DataDirectory,
-) -> anyhow::Result<(Database, crate::database::fleet::FleetIdentity)> {
+) -> anyhow::Result<(Database, trued_db::fleet::FleetIdentity)> {
     let url = match config.database_url.as_str() {
         "" => format!("sqlite:{}", data.path().join("trued.db").display()),
         url => url.to_owned(),

@@ -3,7 +3,7 @@
 use super::args::{GlobalArgs, OutputFormat, WatchArgs};
 use super::failure::{Exit, CliError};
 use super::output;
-use crate::config::value;
+use trued_config::value;
 use serde::Serialize;
 use std::io::IsTerminal as _;
 use std::time::Duration;

@@ -5,11 +5,11 @@ use super::client::ApiClient;
 use super::failure::Exit;
 use super::output::{self, format_duration, single_line, format_timestamp, format_optional_timestamp, yes_no};
 use super::timeline::wait_description;
-use crate::database::report::{AttemptRow, BacklogRow, ClosedFindingRow};
-use crate::http::types::{SubjectGoalResult, RepositoryDetails, SubjectReport};
-use crate::model::Millis;
-use crate::model::humanize::format_count;
-use crate::model::goal::GoalState;
+use trued_db::report::{AttemptRow, BacklogRow, ClosedFindingRow};
+use trued_api::types::{SubjectGoalResult, RepositoryDetails, SubjectReport};
+use trued_model::Millis;
+use trued_model::humanize::format_count;
+use trued_model::goal::GoalState;
 use std::fmt::Write as _;
 
 /// Runs `trued why`.
@@ -215,7 +215,7 @@ fn format_closed(entry: &ClosedFindingRow, why: &SubjectReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::finding::FindingState;
+    use trued_model::finding::FindingState;
 
     #[test]
     fn backoff_shows_next_check_time() {

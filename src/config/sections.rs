@@ -10,7 +10,7 @@ pub use router::RouterConfig;
 
 use super::layers::{ConfigError, ConfiguredGoalOverride, ConfigLayers, WebhookConfig};
 use super::value;
-use crate::model::Millis;
+use trued_model::Millis;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;

@@ -1,9 +1,9 @@
 //! Parsers for configuration values: durations, sizes, counts, addresses and schedules.
 
-use crate::model::humanize::fraction_hint;
-use crate::model::token::UnknownWord;
-use crate::model::wire::read::CloneFilter;
-use crate::model::{MAX_LEASE_DURATION, Millis};
+use trued_model::humanize::fraction_hint;
+use trued_model::token::UnknownWord;
+use trued_model::wire::read::CloneFilter;
+use trued_model::{MAX_LEASE_DURATION, Millis};
 use std::net::SocketAddr;
 
 /// Type of a configuration value.
@@ -197,7 +197,7 @@ pub fn schedule(text: &str) -> Result<cron::Schedule, String> {
             text.trim()
         ));
     }
-    crate::model::cron::parse(text)
+    trued_model::cron::parse(text)
         .map_err(|why| format!("{text:?} is not a cron expression with seconds, such as \"0 */2 * * * *\": {why}"))
 }
 
@@ -213,7 +213,7 @@ fn collector(text: &str) -> Result<(), String> {
     if text.is_empty() {
         return Ok(());
     }
-    if cfg!(not(feature = "otlp")) {
+    if !trued_runtime::telemetry::traces::ENABLED {
         return Err("this binary was built without trace export (cargo build --features otlp)".to_owned());
     }
     if !text.starts_with("http://") {
@@ -326,7 +326,7 @@ mod tests {
     fn collector_requires_plain_http_and_otlp_feature() {
         let error_for = |text| ValueKind::Collector.check(text).err().unwrap_or_default();
         assert_eq!(error_for(""), "");
-        if cfg!(feature = "otlp") {
+        if trued_runtime::telemetry::traces::ENABLED {
             assert_eq!(error_for("http://127.0.0.1:4318"), "");
             assert_eq!(error_for("https://traces.example"), "\"https://traces.example\" is not http://HOST:PORT");
         } else {

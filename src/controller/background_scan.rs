@@ -3,12 +3,12 @@
 
 use super::metrics::add;
 use super::{ControllerContext, millis};
-use crate::database::candidates::background_scan::{self, ScanBatch};
-use crate::database::candidates::populations;
-use crate::goal::Goal;
-use crate::model::humanize::format_count;
-use crate::model::finding::Subject;
-use crate::model::id::EvaluationId;
+use trued_db::candidates::background_scan::{self, ScanBatch};
+use trued_db::candidates::populations;
+use trued_goals::Goal;
+use trued_model::humanize::format_count;
+use trued_model::finding::Subject;
+use trued_model::id::EvaluationId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -102,7 +102,7 @@ async fn find_drift(
     shared: &ControllerContext,
     goal: &Goal,
     evaluation: EvaluationId,
-) -> crate::database::Result<Option<(u64, Subject)>> {
+) -> trued_db::Result<Option<(u64, Subject)>> {
     let db = &shared.database;
     let batch = background_scan::current_batch(db).await?;
     let skips_single_fault = goal.query.words.iter().any(|word| word == "slight");

@@ -8,13 +8,13 @@ use super::ControllerContext;
 use super::circuit_breakers::{self, BreakerInput};
 use super::metrics::{add, set};
 use super::millis;
-use crate::clock;
-use crate::database::{self, circuit_breakers as kept};
-use crate::model::circuit_breaker::{PARTITIONED, CircuitBreaker, START};
-use crate::model::finding::Finding;
-use crate::model::fleet::Fileserver;
-use crate::model::id::FindingId;
-use crate::repair::view::FleetView;
+use trued_runtime::clock;
+use trued_db::{circuit_breakers as kept};
+use trued_model::circuit_breaker::{PARTITIONED, CircuitBreaker, START};
+use trued_model::finding::Finding;
+use trued_model::fleet::Fileserver;
+use trued_model::id::FindingId;
+use trued_planner::view::FleetView;
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum findings released per round for each breaker that has reset.
@@ -33,7 +33,7 @@ impl BreakerMonitor {
         &mut self,
         shared: &ControllerContext,
         fileservers: &[Fileserver],
-    ) -> database::Result<Vec<CircuitBreaker>> {
+    ) -> trued_db::Result<Vec<CircuitBreaker>> {
         let db = &shared.database;
         let mut rows = kept::all(db).await?;
         let mut last_evaluated = BTreeMap::new();
@@ -91,7 +91,7 @@ pub(super) async fn hold_blocked(
     candidates: Vec<Finding>,
     fleet: &FleetView,
     rows: &[CircuitBreaker],
-) -> database::Result<(Vec<Finding>, u64)> {
+) -> trued_db::Result<(Vec<Finding>, u64)> {
     if !rows.iter().any(|breaker| breaker.tripped) {
         return Ok((candidates, 0));
     }

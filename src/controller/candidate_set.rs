@@ -2,8 +2,8 @@
 
 use super::lease::LeaderLease;
 use super::{ControllerContext, background_scan};
-use crate::database::candidates;
-use crate::database::error::format_chain;
+use trued_db::candidates;
+use trued_db::error::format_chain;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::Mutex;

@@ -5,10 +5,10 @@
 //! wait for a single repair. Their heads are longer, and each round also scans beyond the head:
 //! findings that wait for one slow source stay at the head and must not block the rest.
 
-use crate::database::{self, Database, findings};
-use crate::finding::DEPRIORITIZE_AFTER;
-use crate::model::finding::{Finding, PriorityClass};
-use crate::model::id::{FindingId, RepositoryId};
+use trued_db::{Database, findings};
+use trued_planner::scheduler::DEPRIORITIZE_AFTER;
+use trued_model::finding::{Finding, PriorityClass};
+use trued_model::id::{FindingId, RepositoryId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
@@ -41,7 +41,7 @@ impl CandidateSelector {
         full: bool,
         excluded: &[&str],
         seed: u64,
-    ) -> database::Result<Vec<Finding>> {
+    ) -> trued_db::Result<Vec<Finding>> {
         let mut ready_queues = findings::ready_classes(db).await?;
         ready_queues.retain(|(_, repair)| !excluded.contains(&repair.as_str()));
         if full {
@@ -65,7 +65,7 @@ impl CandidateSelector {
         db: &Database,
         queues: &[QueueKey],
         limit: usize,
-    ) -> database::Result<Vec<Finding>> {
+    ) -> trued_db::Result<Vec<Finding>> {
         if queues.is_empty() {
             return Ok(Vec::new());
         }
@@ -87,7 +87,7 @@ fn next_cursors(found: &[Finding], limit: usize) -> BTreeMap<QueueKey, FindingId
     ids.into_iter().filter_map(|(queue, ids)| Some((queue, ids.into_iter().max()?))).collect()
 }
 
-async fn head(db: &Database, queues: &[QueueKey], per_queue: usize) -> database::Result<Vec<Finding>> {
+async fn head(db: &Database, queues: &[QueueKey], per_queue: usize) -> trued_db::Result<Vec<Finding>> {
     if queues.is_empty() {
         return Ok(Vec::new());
     }
@@ -151,7 +151,7 @@ fn round_robin(mut ready_queues: Vec<QueueKey>, limit: usize, seed: u64) -> Vec<
 async fn with_competing(
     db: &Database,
     mut ready: BTreeMap<FindingId, Finding>,
-) -> database::Result<Vec<Finding>> {
+) -> trued_db::Result<Vec<Finding>> {
     let ineffective = ready.values().filter(|finding| finding.ineffective >= DEPRIORITIZE_AFTER);
     let ineffective: BTreeSet<RepositoryId> = ineffective.filter_map(|finding| finding.subject.repository()).collect();
     if !ineffective.is_empty() {
@@ -165,12 +165,12 @@ async fn with_competing(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller::batch_size::MAX_BATCH_SIZE;
-    use crate::database::on_writer;
-    use crate::database::scratch::ScratchDatabase;
-    use crate::database::tests::postgres;
-    use crate::model::finding::Subject;
-    use crate::model::id::FileserverId;
+    use crate::batch_size::MAX_BATCH_SIZE;
+    use trued_db::with_pool;
+    use trued_db::scratch::ScratchDatabase;
+    use trued_db::testing::postgres;
+    use trued_model::finding::Subject;
+    use trued_model::id::FileserverId;
 
     fn at(fileserver: i64, repair: &str) -> QueueKey {
         (PriorityClass::Fileserver(FileserverId(fileserver)), repair.to_owned())
@@ -227,7 +227,7 @@ mod tests {
 
     async fn assert_scans_beyond_head(scratch: ScratchDatabase) {
         let (db, mut heads) = (scratch.database(), CandidateSelector::default());
-        on_writer!(db, p => sqlx::query(INSERT_BACKLOG).execute(p).await.map(drop)).unwrap();
+        with_pool!(db, p => sqlx::query(INSERT_BACKLOG).execute(p).await.map(drop)).unwrap();
         let hidden = Subject::Repository(RepositoryId(900));
         let mut found = 0;
         for _ in 0..40 {

@@ -5,10 +5,10 @@
 //! results and in the fileserver rows. One failed agent out of four does not match a partition and
 //! never trips a breaker.
 
-use crate::model::Millis;
-use crate::model::circuit_breaker::{self, PARTITIONED, CircuitBreaker, BreakerObservation, OFFLINE, START};
-use crate::model::fleet::{Fileserver, Health, Intent};
-use crate::model::id::FileserverId;
+use trued_model::Millis;
+use trued_model::circuit_breaker::{self, PARTITIONED, CircuitBreaker, BreakerObservation, OFFLINE, START};
+use trued_model::fleet::{Fileserver, Health, Intent};
+use trued_model::id::FileserverId;
 use std::collections::{BTreeMap, BTreeSet};
 
 mod blocking;

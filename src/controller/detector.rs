@@ -5,8 +5,8 @@
 //! time accumulates across flaps and resets only after a long time online, so a flapping fileserver
 //! eventually stops counting.
 
-use crate::model::Millis;
-use crate::model::fleet::{Fileserver, Health};
+use trued_model::Millis;
+use trued_model::fleet::{Fileserver, Health};
 use std::time::Duration;
 
 /// Consecutive missed heartbeats after which a fileserver is offline.
@@ -134,7 +134,7 @@ impl FailureDetector {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller::testing::fileserver;
+    use crate::testing::fileserver;
     use proptest::prelude::*;
 
     #[test]

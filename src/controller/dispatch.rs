@@ -16,18 +16,18 @@ use super::lease::LeaderLease;
 use super::batch_size::BatchSize;
 use super::starts::StartCounter;
 use super::{ControllerContext, flood, millis, backpressure, oscillation};
-use crate::database::{self, Database, attempts, fileservers, findings, repositories};
-use crate::finding::{Admission, SchedulerInput, admit};
-use crate::model::Millis;
-use crate::model::attempt::{Attempt, Plan};
-use crate::model::circuit_breaker::CircuitBreaker;
-use crate::model::finding::{Deferral, Finding};
-use crate::model::fleet::Fileserver;
-use crate::model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
-use crate::model::per_id::PerId;
-use crate::repair::limits::LimitOverrides;
-use crate::repair::view::{FleetView, RepositoryView};
-use crate::telemetry::traces;
+use trued_db::{Database, attempts, fileservers, findings, repositories};
+use trued_planner::scheduler::{Admission, SchedulerInput, admit};
+use trued_model::Millis;
+use trued_model::attempt::{Attempt, Plan};
+use trued_model::circuit_breaker::CircuitBreaker;
+use trued_model::finding::{Deferral, Finding};
+use trued_model::fleet::Fileserver;
+use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
+use trued_model::per_id::PerId;
+use trued_planner::limits::LimitOverrides;
+use trued_planner::view::{FleetView, RepositoryView};
+use trued_runtime::telemetry::traces;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -138,7 +138,7 @@ impl DispatchState {
 }
 
 /// Runs one dispatch round.
-pub(super) async fn round(shared: &ControllerContext, state: &mut DispatchState) -> database::Result<RoundStats> {
+pub(super) async fn round(shared: &ControllerContext, state: &mut DispatchState) -> trued_db::Result<RoundStats> {
     let (db, start) = (&shared.database, Instant::now());
     reap_attempts(shared).await?;
     let fileservers = fileservers::all(db).await?;
@@ -158,10 +158,10 @@ async fn decide(
     fileservers: Vec<Fileserver>,
     breakers: &[CircuitBreaker],
     running: &[Attempt],
-) -> database::Result<RoundStats> {
+) -> trued_db::Result<RoundStats> {
     let db = &shared.database;
     let overrides: Vec<(String, i64)> =
-        database::limits::all(db).await?.into_iter().map(|row| (row.name, row.value)).collect();
+        trued_db::limits::all(db).await?.into_iter().map(|row| (row.name, row.value)).collect();
     let definitions = shared.repairs.snapshot();
     let limits = LimitOverrides { repairs: &definitions, in_flight: shared.settings.max_in_flight, overrides: &overrides };
     // Backpressure scales down the fleet-wide attempt limit.
@@ -222,14 +222,14 @@ fn trace(shared: &ControllerContext, created: &[(AttemptId, FindingId)], admitte
 
 /// Promotes due findings to ready within a time budget, so that 50,000 findings due at once do not
 /// delay the most urgent ones.
-async fn promote(db: &Database, batch_size: BatchSize) -> database::Result<()> {
+async fn promote(db: &Database, batch_size: BatchSize) -> trued_db::Result<()> {
     let (start, limit) = (Instant::now(), i64::try_from(batch_size.findings()).unwrap_or(PROMOTE_BATCH_SIZE).min(PROMOTE_BATCH_SIZE));
     while findings::promote_due(db, limit).await? >= limit.unsigned_abs() && start.elapsed() < PROMOTE_TIME_BUDGET {}
     Ok(())
 }
 
 /// Reclaims attempts whose worker is gone and cancels obsolete attempts.
-async fn reap_attempts(shared: &ControllerContext) -> database::Result<()> {
+async fn reap_attempts(shared: &ControllerContext) -> trued_db::Result<()> {
     let (lost, obsolete) = attempts::has_lost_or_obsolete(&shared.database).await?;
     let lost = if lost { attempts::reap_lost(&shared.database, REAP_BATCH_SIZE).await? } else { Vec::new() };
     add(&shared.metrics.lost, lost.len() as u64);
@@ -255,7 +255,7 @@ async fn fleet_view(
     ready: &[Finding],
     running: &[Attempt],
     outflow: &mut OutflowCache,
-) -> database::Result<FleetView> {
+) -> trued_db::Result<FleetView> {
     let db = &shared.database;
     let ids: BTreeSet<RepositoryId> = ready
         .iter()
@@ -285,7 +285,7 @@ async fn fleet_view(
 async fn repository_views(
     db: &Database,
     ids: &[RepositoryId],
-) -> database::Result<BTreeMap<RepositoryId, RepositoryView>> {
+) -> trued_db::Result<BTreeMap<RepositoryId, RepositoryView>> {
     let mut repository_views: BTreeMap<RepositoryId, RepositoryView> = BTreeMap::new();
     for chunk in ids.chunks(LOAD_BATCH_SIZE) {
         // In this order, a concurrent push can only make the replica rows newer than their
@@ -348,10 +348,10 @@ fn group_decisions(decisions: Vec<Admission>, ready: &[Finding]) -> RoundDecisio
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::on_writer;
-    use crate::database::scratch::ScratchDatabase;
-    use crate::database::tests::postgres;
-    use crate::model::finding::FindingState;
+    use trued_db::with_pool;
+    use trued_db::scratch::ScratchDatabase;
+    use trued_db::testing::postgres;
+    use trued_model::finding::FindingState;
 
     #[test]
     fn filling_maintenance_slots_counts_as_many_starts() {
@@ -370,7 +370,7 @@ mod tests {
         let (db, mut state) = (scratch.database(), DispatchState::default());
         state.paused.refresh(db).await.unwrap();
         state.invalidate();
-        on_writer!(db, p => sqlx::query(INSERT_HELD_FINDING).execute(p).await.map(drop)).unwrap();
+        with_pool!(db, p => sqlx::query(INSERT_HELD_FINDING).execute(p).await.map(drop)).unwrap();
         state.paused.refresh(db).await.unwrap();
         let finding = findings::for_repository(db, RepositoryId(1)).await.unwrap().remove(0);
         assert_eq!((finding.state, finding.deferral), (FindingState::Ready, None));

@@ -6,9 +6,9 @@
 
 use super::ControllerContext;
 use super::lease::LeaderLease;
-use crate::database::{self, drains};
-use crate::model::humanize::format_count;
-use crate::model::id::RepositoryId;
+use trued_db::{drains};
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
@@ -46,7 +46,7 @@ pub(super) async fn run(shared: Arc<ControllerContext>, stop: CancellationToken)
 }
 
 /// Runs one poll and returns the cursor for the next batch of lost replicas.
-async fn poll(shared: &ControllerContext, after: RepositoryId) -> database::Result<RepositoryId> {
+async fn poll(shared: &ControllerContext, after: RepositoryId) -> trued_db::Result<RepositoryId> {
     let (deleted, next) = drains::delete_lost_replicas(&shared.database, after).await?;
     if deleted > 0 {
         tracing::info!(

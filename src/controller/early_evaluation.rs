@@ -5,7 +5,7 @@
 
 use super::lease::LeaderLease;
 use super::{ControllerContext, millis};
-use crate::database::{Result, pushes, repositories, triggers};
+use trued_db::{Result, pushes, repositories, triggers};
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;

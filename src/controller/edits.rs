@@ -8,11 +8,11 @@
 
 use super::ControllerContext;
 use super::goals::GoalVersion;
-use crate::database::evaluations;
-use crate::goal::Goal;
-use crate::goal::session::GoalError;
-use crate::model::Millis;
-use crate::model::goal::GoalStatus;
+use trued_db::evaluations;
+use trued_goals::Goal;
+use trued_goals::session::GoalError;
+use trued_model::Millis;
+use trued_model::goal::GoalStatus;
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -92,7 +92,7 @@ pub(super) async fn compare_with_previous(shared: &ControllerContext, edit: &Goa
 }
 
 /// Returns the median duration of recent successful evaluations.
-async fn median_duration(shared: &ControllerContext, goal: &str) -> crate::database::Result<Option<Duration>> {
+async fn median_duration(shared: &ControllerContext, goal: &str) -> trued_db::Result<Option<Duration>> {
     let rows = evaluations::history(&shared.database, goal, i64::MAX, BASELINE_SAMPLES).await?;
     let mut elapsed: Vec<_> = rows.iter().filter(|row| row.error.is_none()).map(|row| row.duration_ms).collect();
     elapsed.sort_unstable();
@@ -138,7 +138,7 @@ pub(super) fn early_run_at(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::SqlEngine;
+    use trued_goals::SqlEngine;
     use std::path::Path;
     use std::sync::Arc;
 

@@ -12,12 +12,11 @@ use super::metrics::add;
 use super::backpressure;
 use super::lease::LeaderLease;
 use super::candidate_set::CandidateRefresher;
-use crate::database;
-use crate::goal::Goal;
-use crate::goal::schedule::{NextRun, Timetable};
-use crate::model::Millis;
-use crate::model::goal::{GoalState, GoalStatus};
-use crate::shutdown::wait_for_reload;
+use trued_goals::Goal;
+use trued_goals::schedule::{NextRun, Timetable};
+use trued_model::Millis;
+use trued_model::goal::{GoalState, GoalStatus};
+use trued_runtime::shutdown::wait_for_reload;
 use futures::FutureExt as _;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -284,7 +283,7 @@ impl Evaluator {
 
     /// Returns the goal's stored status, or `None` if there is none or the query fails.
     async fn load_status(&self, name: &str) -> Option<GoalStatus> {
-        match database::goals::states(&self.shared.database).await {
+        match trued_db::goals::states(&self.shared.database).await {
             Ok(states) => states.into_iter().find(|state| state.goal == name),
             Err(error) => {
                 tracing::warn!(error = &error as &dyn std::error::Error, "failed to read goal states");

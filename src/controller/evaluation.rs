@@ -6,16 +6,16 @@ use super::flood::FloodGuard;
 use super::metrics::add;
 use super::candidate_set::CandidateRefresher;
 use super::{ControllerContext, background_scan, millis};
-use crate::database::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
-use crate::database::goals::{self, record_failure};
-use crate::database::error::format_chain;
-use crate::goal::session::{EvaluationSummary, GoalError};
-use crate::goal::{Goal, overrides};
-use crate::model::Millis;
-use crate::model::humanize::format_count;
-use crate::model::attempt::Step;
-use crate::model::finding::Violation;
-use crate::model::goal::{GoalState, GoalStatus, GoalMode};
+use trued_db::findings::{BreakerCheck, FindingMerge, MergeParams, MergeSummary};
+use trued_db::goals::{self, record_failure};
+use trued_db::error::format_chain;
+use trued_goals::session::{EvaluationSummary, GoalError};
+use trued_goals::{Goal, overrides};
+use trued_model::Millis;
+use trued_model::humanize::format_count;
+use trued_model::attempt::Step;
+use trued_model::finding::Violation;
+use trued_model::goal::{GoalState, GoalStatus, GoalMode};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -279,7 +279,7 @@ async fn report_failure(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::SqlEngine;
+    use trued_goals::SqlEngine;
     use std::path::Path;
 
     #[test]

@@ -7,10 +7,10 @@
 
 use super::lease::LeaderLease;
 use super::{ControllerContext, millis};
-use crate::database::findings::FLOOD_THRESHOLD;
-use crate::database::{Database, Result, leases};
-use crate::goal::Goal;
-use crate::model::goal::{GoalStatus, GoalMode};
+use trued_db::findings::FLOOD_THRESHOLD;
+use trued_db::{Database, Result, leases};
+use trued_goals::Goal;
+use trued_model::goal::{GoalStatus, GoalMode};
 use std::time::Duration;
 
 /// Prefix of a flood's lease name, followed by the goal name.

@@ -1,10 +1,10 @@
 //! Synchronizes the goal library with the database: the versions active before startup, and the
 //! results of edits on other controllers.
 
-use crate::database::goals::GoalRegistration;
-use crate::database::{Database, Result, goals};
-use crate::goal::library::GoalLibrary;
-use crate::model::goal::GoalStatus;
+use trued_db::goals::GoalRegistration;
+use trued_db::{Database, Result, goals};
+use trued_goals::library::GoalLibrary;
+use trued_model::goal::GoalStatus;
 
 /// Applies the stored goal state to `library`.
 ///
@@ -51,8 +51,8 @@ fn removed_goals(states: &[GoalStatus], last: Option<&[GoalRegistration]>, decla
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::scratch::ScratchDatabase;
-    use crate::database::goal_overrides;
+    use trued_db::scratch::ScratchDatabase;
+    use trued_db::goal_overrides;
 
     fn goal(name: &str) -> GoalRegistration {
         GoalRegistration {

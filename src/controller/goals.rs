@@ -4,11 +4,11 @@
 use super::ControllerContext;
 use super::edits::EditVerdict;
 use super::goal_sync::{declare, restore_state};
-use crate::database::goals::GoalRegistration;
-use crate::database::goal_overrides;
-use crate::goal::Goal;
-use crate::goal::library::{GoalEntry, GoalLibrary};
-use crate::goal::overrides::{self, GoalOverride};
+use trued_db::goals::GoalRegistration;
+use trued_db::goal_overrides;
+use trued_goals::Goal;
+use trued_goals::library::{GoalEntry, GoalLibrary};
+use trued_goals::overrides::{self, GoalOverride};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::watch;

@@ -10,14 +10,14 @@ use super::lease::LeaderLease;
 use super::verdict::{compared, root_changed, verdict};
 use super::peer_reports::{self, consensus};
 use super::{ControllerContext, millis};
-use crate::database::routing::{self, PeerReport};
-use crate::database::{self, fileservers, components};
-use crate::fleet::CallError;
-use crate::model::Millis;
-use crate::model::fleet::{Fileserver, Health};
-use crate::model::grant::Endpoint;
-use crate::model::id::FileserverId;
-use crate::model::wire::{TrustedComponents, AgentStatus};
+use trued_db::routing::{self, PeerReport};
+use trued_db::{fileservers, components};
+use trued_rpc::CallError;
+use trued_model::Millis;
+use trued_model::fleet::{Fileserver, Health};
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_model::wire::{TrustedComponents, AgentStatus};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
@@ -122,7 +122,7 @@ impl HeartbeatMonitor {
             let components = components::list(&self.shared.database).await?;
             let now = self.shared.database.now().await?;
             let peer_reports = routing::peer_reports(&self.shared.database, peer_reports::MAX_REPORT_AGE).await?;
-            Ok::<_, database::DatabaseError>((rows, components, now, peer_reports))
+            Ok::<_, trued_db::DatabaseError>((rows, components, now, peer_reports))
         };
         match read.await {
             Ok((rows, components, now, peer_reports)) => {
@@ -237,7 +237,7 @@ impl HeartbeatMonitor {
     }
 
     /// Stores a status and the resulting verdict, and starts an inventory comparison if needed.
-    async fn write_status(&mut self, id: FileserverId, status: AgentStatus, now: Millis) -> database::Result<()> {
+    async fn write_status(&mut self, id: FileserverId, status: AgentStatus, now: Millis) -> trued_db::Result<()> {
         let Some(row) = self.monitored.get(&id).map(|monitored| monitored.row.clone()) else { return Ok(()) };
         let empty_since = self.empty_since(&row, &status, now).await?;
         fileservers::record_status(&self.shared.database, id, &status, now).await?;
@@ -258,7 +258,7 @@ impl HeartbeatMonitor {
         row: &Fileserver,
         status: &AgentStatus,
         now: Millis,
-    ) -> database::Result<Option<Millis>> {
+    ) -> trued_db::Result<Option<Millis>> {
         if !root_changed(row, status) {
             return Ok(None);
         }
@@ -271,7 +271,7 @@ impl HeartbeatMonitor {
     }
 
     /// Stores the verdict if it has changed.
-    async fn write_verdict(&mut self, id: FileserverId, empty_since: Option<Millis>) -> database::Result<()> {
+    async fn write_verdict(&mut self, id: FileserverId, empty_since: Option<Millis>) -> trued_db::Result<()> {
         let grace = millis(self.shared.settings.grace_period);
         let Some(monitored) = self.monitored.get_mut(&id).filter(|_| self.is_leader) else { return Ok(()) };
         let row = &monitored.row;

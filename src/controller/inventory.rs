@@ -6,12 +6,12 @@
 //! version reveals the rollback. Replicas that are being created, repaired or imported are skipped,
 //! and the stored generation stays below theirs so that they are compared again.
 
-use crate::database::{Database, DatabaseError, attempts, inventory, repositories};
-use crate::fleet::{AgentClient, CallError};
-use crate::model::fleet::ReplicaState;
-use crate::model::grant::Endpoint;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::InventoryEntry;
+use trued_db::{Database, DatabaseError, attempts, inventory, repositories};
+use trued_rpc::{AgentClient, CallError};
+use trued_model::fleet::ReplicaState;
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::InventoryEntry;
 use std::collections::BTreeSet;
 
 pub(super) mod quarantine;
@@ -102,7 +102,7 @@ pub(super) async fn compare(
 }
 
 async fn inventory_compared(db: &Database, id: FileserverId, summary: &InventorySummary) -> Result<(), CompareError> {
-    use crate::database::fileservers::record_inventory_comparison;
+    use trued_db::fileservers::record_inventory_comparison;
     Ok(record_inventory_comparison(db, id, &summary.start_id, summary.generation).await?)
 }
 

@@ -1,6 +1,6 @@
 //! Named leases in the database, which give one controller exclusive access to a task.
 
-use crate::database::{Database, leases};
+use trued_db::{Database, leases};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -82,8 +82,8 @@ impl LeaderLease {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::scratch::ScratchDatabase;
-    use crate::database::transaction::Tx;
+    use trued_db::scratch::ScratchDatabase;
+    use trued_db::testing::OpenTransaction;
 
     #[tokio::test]
     async fn renewal_does_not_deadlock_with_writing_work() {
@@ -91,10 +91,10 @@ mod tests {
         let mut lease = LeaderLease::new(scratch.database(), "goal:x", "c", Duration::from_millis(300));
         assert!(lease.ensure_held().await);
         let work = async {
-            let tx = Tx::begin(scratch.database()).await.unwrap();
+            let tx = OpenTransaction::begin(scratch.database(), "SELECT 1").await;
             // Long enough for a renewal to start.
             tokio::time::sleep(Duration::from_millis(500)).await;
-            tx.commit().await.unwrap();
+            tx.commit().await;
             "done"
         };
         let result = tokio::time::timeout(Duration::from_secs(20), lease.run_while_held(work)).await;

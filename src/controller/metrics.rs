@@ -1,6 +1,6 @@
 //! Controller metrics. All values except the gauges increase monotonically.
 
-use crate::telemetry::metrics::loops::LoopMetrics;
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 /// Counters and gauges of this process's controller.

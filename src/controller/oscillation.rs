@@ -2,12 +2,12 @@
 //! removed again. The removal is held for operator review. New replicas are never held.
 
 use super::ControllerContext;
-use crate::database::{self, findings};
-use crate::finding::oscillation::{ChangeDirection, ReplicaCountChange, reverted_by};
-use crate::model::Millis;
-use crate::model::attempt::Plan;
-use crate::model::finding::Finding;
-use crate::model::id::RepositoryId;
+use trued_db::{findings};
+use trued_planner::scheduler::oscillation::{ChangeDirection, ReplicaCountChange, reverted_by};
+use trued_model::Millis;
+use trued_model::attempt::Plan;
+use trued_model::finding::Finding;
+use trued_model::id::RepositoryId;
 use std::collections::BTreeMap;
 
 /// Older history is ignored.
@@ -18,7 +18,7 @@ pub(super) async fn hold_oscillating(
     shared: &ControllerContext,
     admitted: Vec<(Finding, Plan)>,
     now: Millis,
-) -> database::Result<Vec<(Finding, Plan)>> {
+) -> trued_db::Result<Vec<(Finding, Plan)>> {
     let ids: Vec<RepositoryId> = admitted.iter().filter_map(|(_, plan)| removal_target(plan)).collect();
     if ids.is_empty() {
         return Ok(admitted);

@@ -5,9 +5,9 @@
 //! disk, so slow sums are cached, for no longer than the interval at which fileservers report disk
 //! usage. Bytes that arrived since the last report are always queried.
 
-use crate::database::{self, Database, flows};
-use crate::model::id::FileserverId;
-use crate::model::per_id::PerId;
+use trued_db::{Database, flows};
+use trued_model::id::FileserverId;
+use trued_model::per_id::PerId;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -27,7 +27,7 @@ pub(super) struct OutflowCache {
 impl OutflowCache {
     /// Refreshes the sums if they have expired. Returns the bytes that arrived on each fileserver
     /// since its last heartbeat.
-    pub(super) async fn refresh(&mut self, db: &Database) -> database::Result<Vec<(FileserverId, i64)>> {
+    pub(super) async fn refresh(&mut self, db: &Database) -> trued_db::Result<Vec<(FileserverId, i64)>> {
         let start = Instant::now();
         if self.expires_at.is_some_and(|expires_at| start < expires_at) {
             return flows::unreported_bytes(db).await;
@@ -55,8 +55,8 @@ fn cache_ttl(elapsed: Duration) -> Duration {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::on_writer;
-    use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
+    use trued_db::with_pool;
+    use trued_db::scratch::{SyntheticBacklog, ScratchDatabase};
 
     #[test]
     fn only_slow_sums_are_cached_and_ttl_is_capped() {
@@ -72,7 +72,7 @@ mod tests {
         SyntheticBacklog { fileservers: 3, open: 1, due: 9 }.fill(db).await.unwrap();
         assert_eq!(leaving.refresh(db).await.unwrap().len(), 3);
         let mark_leaving = "UPDATE replicas SET state = 'leaving' WHERE fileserver_id = 1";
-        on_writer!(db, p => sqlx::query(mark_leaving).execute(p).await.map(drop)).unwrap();
+        with_pool!(db, p => sqlx::query(mark_leaving).execute(p).await.map(drop)).unwrap();
         leaving.expires_at = Some(Instant::now() + MAX_TTL);
         assert_eq!(leaving.refresh(db).await.unwrap().len(), 3, "arrived bytes are returned for every fileserver");
         assert_eq!(leaving.bytes().get(FileserverId(1)), 0);

@@ -3,9 +3,9 @@
 //! Ready findings of a paused goal are held in batches so that they do not occupy the head of a
 //! queue. They are released in batches when the pause ends, and updated when it changes.
 
-use crate::database::pauses::{self, Pause};
-use crate::database::{Database, Result, findings};
-use crate::model::finding::{Deferral, Finding};
+use trued_db::pauses::{self, Pause};
+use trued_db::{Database, Result, findings};
+use trued_model::finding::{Deferral, Finding};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Findings held or released per statement and round.

@@ -5,9 +5,9 @@
 //! so a single partitioned router has no effect.
 
 use super::detector::HeartbeatOutcome;
-use crate::database::routing::PeerReport;
-use crate::model::Millis;
-use crate::model::id::FileserverId;
+use trued_db::routing::PeerReport;
+use trued_model::Millis;
+use trued_model::id::FileserverId;
 use std::collections::BTreeMap;
 
 /// Older reports are ignored.

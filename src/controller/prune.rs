@@ -4,9 +4,9 @@
 use super::metrics::add;
 use super::lease::LeaderLease;
 use super::{Retention, ControllerContext, millis};
-use crate::database::history::{self, HistoryTable, RoutineHistory};
-use crate::database::removal_markers;
-use crate::model::Millis;
+use trued_db::history::{self, HistoryTable, RoutineHistory};
+use trued_db::removal_markers;
+use trued_model::Millis;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;

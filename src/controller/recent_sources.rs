@@ -5,8 +5,8 @@
 //! only a preference, so they stay in memory and restart at zero when another controller takes
 //! over.
 
-use crate::model::id::FileserverId;
-use crate::model::per_id::PerId;
+use trued_model::id::FileserverId;
+use trued_model::per_id::PerId;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
 

@@ -5,10 +5,10 @@
 //! idempotent and agents keep the newest marker, so no lease is needed.
 
 use super::ControllerContext;
-use crate::database::Database;
-use crate::database::removal_markers::{self, PendingMarker};
-use crate::fleet::AgentClient;
-use crate::model::id::RepositoryId;
+use trued_db::Database;
+use trued_db::removal_markers::{self, PendingMarker};
+use trued_rpc::AgentClient;
+use trued_model::id::RepositoryId;
 use futures::future::join_all;
 use std::ops::RangeInclusive;
 use std::sync::Arc;

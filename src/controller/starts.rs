@@ -4,8 +4,8 @@
 //! round. Each second's count is therefore cached once it is final. All counts come from the
 //! database, and a controller that takes over reads the whole minute.
 
-use crate::database::{Database, Result, attempts};
-use crate::model::Millis;
+use trued_db::{Database, Result, attempts};
+use trued_model::Millis;
 use std::collections::BTreeMap;
 
 const SECOND: Millis = 1_000;
@@ -49,11 +49,11 @@ impl StartCounter {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::on_writer;
-    use crate::database::scratch::ScratchDatabase;
+    use trued_db::with_pool;
+    use trued_db::scratch::ScratchDatabase;
 
     async fn start(db: &Database, id: i64, at: Millis) {
-        on_writer!(db, p => sqlx::query(
+        with_pool!(db, p => sqlx::query(
             "INSERT INTO attempt_history (id, finding_id, goal, subject, repair, step, number, outcome, plan, bytes, epoch, \
                     queued_at, finished_at, message) \
              VALUES ($1, $1, 'g', 'key:k', 'resync', 'resync', 1, 'succeeded', '{}', 0, 1, $2, $2, '')",

@@ -1,19 +1,19 @@
 //! Test fixtures: fileserver rows, and a controller with a real database and in-memory fake agents.
 
 use super::{Controller, ControllerMetrics, HeartbeatConfig, ControllerSettings};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{Database, fileservers, repositories};
-use crate::fleet::AgentClient;
-use crate::goal::library::GoalLibrary;
-use crate::goal::session::GoalEvaluator;
-use crate::model::rng::Rng;
-use crate::model::checksum::Checksum;
-use crate::model::fleet::{Fileserver, Health, Intent, ObjectFormat};
-use crate::model::grant::{Credentials, Component, Role};
-use crate::model::id::{FileserverId, RackId, RepositoryId};
-use crate::model::wire::{InventoryEntry, InventoryPage, AgentStatus};
-use crate::queue::{ReconcileTrigger, AttemptNotifier};
-use crate::repair::RepairSet;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, fileservers, repositories};
+use trued_rpc::AgentClient;
+use trued_goals::library::GoalLibrary;
+use trued_goals::session::GoalEvaluator;
+use trued_model::rng::Rng;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat};
+use trued_model::grant::{Credentials, Component, Role};
+use trued_model::id::{FileserverId, RackId, RepositoryId};
+use trued_model::wire::{InventoryEntry, InventoryPage, AgentStatus};
+use trued_queue::{ReconcileTrigger, AttemptNotifier};
+use trued_planner::RepairSet;
 use axum::Router;
 use axum::extract::{Query, State};
 use axum::http::StatusCode;
@@ -127,7 +127,7 @@ pub(super) async fn setup(scratch: ScratchDatabase, count: u8) -> ControllerFixt
     }
     let directory = tempfile::tempdir().unwrap();
     let (trigger, metrics) = (ReconcileTrigger::new(), Arc::new(ControllerMetrics::default()));
-    let repairs = crate::repair::library::shipped().unwrap();
+    let repairs = trued_planner::library::shipped().unwrap();
     let (databases, rate) = (Vec::new(), Arc::new(AtomicU32::new(100)));
     ControllerFixture { scratch, directory, agents, ids, trigger, metrics, running, repairs, databases, rate }
 }

@@ -2,14 +2,14 @@
 
 use super::testing::{ControllerFixture, fast_settings, setup};
 use super::{HeartbeatConfig, Retention, ControllerSettings};
-use crate::database::pushes::{self, PushHandle, OpenOutcome, OpenPushRequest};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{attempts, fileservers, findings, goals, pauses, repositories, goal_overrides};
-use crate::goal::overrides::GoalOverride;
-use crate::model::checksum::Checksum;
-use crate::model::fleet::Health;
-use crate::model::goal::GoalState;
-use crate::model::id::RepositoryId;
+use trued_db::pushes::{self, PushHandle, OpenOutcome, OpenPushRequest};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{attempts, fileservers, findings, goals, pauses, repositories, goal_overrides};
+use trued_goals::overrides::GoalOverride;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::Health;
+use trued_model::goal::GoalState;
+use trued_model::id::RepositoryId;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 

@@ -1,10 +1,10 @@
 //! Pure functions that derive a fileserver's stored state from heartbeat results.
 
 use super::detector::FailureDetector;
-use crate::database::fileservers::HealthAssessment;
-use crate::model::Millis;
-use crate::model::fleet::{Fileserver, Health, Intent};
-use crate::model::wire::AgentStatus;
+use trued_db::fileservers::HealthAssessment;
+use trued_model::Millis;
+use trued_model::fleet::{Fileserver, Health, Intent};
+use trued_model::wire::AgentStatus;
 
 /// Interval at which an offline fileserver's accumulated offline time is written.
 const WRITE_INTERVAL: Millis = 5_000;
@@ -64,7 +64,7 @@ pub fn verdict(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::controller::testing::fileserver;
+    use crate::testing::fileserver;
 
     const GRACE: Millis = 20_000;
 

@@ -52,7 +52,7 @@ fn dense_index(id: i64) -> Option<usize> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::id::FileserverId;
+    use crate::id::FileserverId;
     use proptest::prelude::*;
 
     proptest! {

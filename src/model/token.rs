@@ -42,11 +42,11 @@ macro_rules! words {
         }
 
         impl std::str::FromStr for $name {
-            type Err = $crate::model::token::UnknownWord;
+            type Err = $crate::token::UnknownWord;
 
             fn from_str(word: &str) -> Result<Self, Self::Err> {
                 Self::ALL.iter().copied().find(|one| one.as_str() == word).ok_or_else(|| {
-                    $crate::model::token::UnknownWord {
+                    $crate::token::UnknownWord {
                         noun: $noun,
                         found: word.to_owned(),
                         allowed: Self::ALL.iter().map(|one| one.as_str()).collect::<Vec<_>>().join(", "),

@@ -5,12 +5,12 @@
 //! claimed attempts can always start immediately. Deferrable steps never get all slots: scrubbing a
 //! large replica takes hours and must not delay the repair of a last replica.
 
-use crate::database::{self, Database, DatabaseError, attempts};
-use crate::model::Millis;
-use crate::model::attempt::Attempt;
-use crate::model::rng::Rng;
-use crate::model::id::AttemptId;
-use crate::queue::NotificationListener;
+use trued_db::{Database, DatabaseError, attempts};
+use trued_model::Millis;
+use trued_model::attempt::Attempt;
+use trued_model::rng::Rng;
+use trued_model::id::AttemptId;
+use crate::NotificationListener;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::panic::AssertUnwindSafe;
@@ -41,9 +41,9 @@ pub(super) enum ClaimFilter {
 /// implementation.
 pub(super) trait AttemptStore: Send + Sync + 'static {
     /// Claims up to `limit` attempts in priority order.
-    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, database::Result<Vec<Attempt>>>;
+    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>>;
     /// Returns an attempt to the queue.
-    fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, database::Result<bool>>;
+    fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, trued_db::Result<bool>>;
 }
 
 /// Attempt store backed by the database.
@@ -61,7 +61,7 @@ pub(super) struct SqlAttemptStore {
 }
 
 impl AttemptStore for SqlAttemptStore {
-    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, database::Result<Vec<Attempt>>> {
+    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
         let limit = i64::try_from(limit).unwrap_or(i64::MAX);
         let steps = match filter {
             ClaimFilter::Any => &self.steps,
@@ -70,7 +70,7 @@ impl AttemptStore for SqlAttemptStore {
         Box::pin(attempts::claim(&self.database, &self.worker, limit, self.lease, steps))
     }
 
-    fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, database::Result<bool>> {
+    fn requeue(&self, id: AttemptId, epoch: i64) -> BoxFuture<'_, trued_db::Result<bool>> {
         Box::pin(attempts::requeue(&self.database, id, epoch))
     }
 }
@@ -183,7 +183,7 @@ impl Feeder {
 
     /// Claims attempts and converts a panic into an error. A worker with a dead feeder would look
     /// healthy but claim nothing.
-    async fn claim(&self, limit: usize, filter: ClaimFilter) -> database::Result<Vec<Attempt>> {
+    async fn claim(&self, limit: usize, filter: ClaimFilter) -> trued_db::Result<Vec<Attempt>> {
         let claiming = AssertUnwindSafe(async { self.store.claim(limit, filter).await }).catch_unwind();
         claiming.await.unwrap_or_else(|_| {
             Err(DatabaseError::InvalidData("panic while claiming attempts".to_owned()))

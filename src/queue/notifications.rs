@@ -1,7 +1,7 @@
 //! Notifications that wake workers when an attempt may be claimable.
 
 use super::Outbox;
-use crate::model::id::AttemptId;
+use trued_model::id::AttemptId;
 use futures::FutureExt as _;
 use std::sync::Arc;
 use std::time::Duration;

@@ -5,9 +5,9 @@
 //! dropped, which is harmless because every process also polls the database.
 
 use super::EvaluationRequest;
-use crate::clock;
-use crate::model::Millis;
-use crate::model::id::AttemptId;
+use trued_runtime::clock;
+use trued_model::Millis;
+use trued_model::id::AttemptId;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};

@@ -10,7 +10,7 @@
 
 use super::outbox::{OutboxBatch, Outbox};
 use super::{ReconcileTrigger, AttemptNotifier, EvaluationRequest};
-use crate::model::rng::Rng;
+use trued_model::rng::Rng;
 use futures::StreamExt as _;
 use redis::aio::MultiplexedConnection;
 use redis::{
@@ -399,7 +399,7 @@ mod tests {
         let redis = redis(&settings("redis://127.0.0.1:1")).unwrap();
         let (outbox, stop) = (redis.outbox().clone(), CancellationToken::new());
         let notifications = AttemptNotifier::with_outbox(Some(outbox.clone()));
-        notifications.notify(&[crate::model::id::AttemptId(7)]);
+        notifications.notify(&[trued_model::id::AttemptId(7)]);
         let sending = redis.send(stop.clone());
         let reported = async {
             while !matches!(outbox.transport_status(), super::super::TransportStatus::Down { .. }) {

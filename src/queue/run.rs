@@ -3,10 +3,10 @@
 use super::backend::AttemptBackend;
 use super::feeder::{ClaimedAttempt, Feeder, AttemptStore, SqlAttemptStore};
 use super::{NotificationListener, AttemptNotifier};
-use crate::database::Database;
-use crate::model::Millis;
-use crate::model::attempt::{Attempt, Step};
-use crate::model::rng::Rng;
+use trued_db::Database;
+use trued_model::Millis;
+use trued_model::attempt::{Attempt, Step};
+use trued_model::rng::Rng;
 use apalis_core::monitor::Monitor;
 use apalis_core::worker::builder::WorkerBuilder;
 use apalis_core::worker::ext::parallelize::ParallelizeExt as _;

@@ -3,11 +3,11 @@
 use super::feeder::{AttemptStore, ClaimFilter};
 use super::run::run_with_store;
 use super::{AttemptHandler, AttemptNotifier, WorkerPoolConfig};
-use crate::database::{self, DatabaseError};
-use crate::model::attempt::{Attempt, AttemptState, Plan, Step};
-use crate::model::rng::Rng;
-use crate::model::finding::{PriorityClass, Subject};
-use crate::model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
+use trued_db::{DatabaseError};
+use trued_model::attempt::{Attempt, AttemptState, Plan, Step};
+use trued_model::rng::Rng;
+use trued_model::finding::{PriorityClass, Subject};
+use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -70,7 +70,7 @@ impl MemoryStore {
 }
 
 impl AttemptStore for MemoryStore {
-    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, database::Result<Vec<Attempt>>> {
+    fn claim(&self, limit: usize, filter: ClaimFilter) -> BoxFuture<'_, trued_db::Result<Vec<Attempt>>> {
         self.claims.fetch_add(1, Ordering::SeqCst);
         if self.panics.load(Ordering::SeqCst) > 0 {
             self.panics.fetch_sub(1, Ordering::SeqCst);
@@ -88,7 +88,7 @@ impl AttemptStore for MemoryStore {
         async move { Ok(claimed) }.boxed()
     }
 
-    fn requeue(&self, id: AttemptId, _: i64) -> BoxFuture<'_, database::Result<bool>> {
+    fn requeue(&self, id: AttemptId, _: i64) -> BoxFuture<'_, trued_db::Result<bool>> {
         self.returned.fetch_add(1, Ordering::SeqCst);
         self.queued.lock().unwrap().insert(id.0, attempt(id.0));
         async { Ok(true) }.boxed()

@@ -6,7 +6,7 @@
 pub mod forge;
 pub mod tokens;
 
-use crate::shutdown::wait_for_reload;
+use trued_runtime::shutdown::wait_for_reload;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use forge::ForgeAuthorizer;

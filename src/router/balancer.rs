@@ -1,10 +1,10 @@
 //! Orders replicas for a read. No I/O, and the random number generator is an argument.
 
 use super::detector::LocalHealth;
-use crate::database::routing::ReadReplica;
-use crate::model::rng::Rng;
-use crate::model::fleet::{Health, Intent};
-use crate::model::id::FileserverId;
+use trued_db::routing::ReadReplica;
+use trued_model::rng::Rng;
+use trued_model::fleet::{Health, Intent};
+use trued_model::id::FileserverId;
 
 /// This router's current view of a fileserver.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -78,10 +78,10 @@ fn rank(replica: &ReadReplica, snapshot: &FileserverSnapshot, preference: ReadPr
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;
-    use crate::model::fleet::ReplicaState;
-    use crate::model::grant::Endpoint;
+    use trued_model::fleet::ReplicaState;
+    use trued_model::grant::Endpoint;
     use proptest::prelude::*;
-    use crate::model::rng::Rng;
+    use trued_model::rng::Rng;
     use std::collections::BTreeSet;
 
     const IDLE: FileserverSnapshot = FileserverSnapshot { health: LocalHealth::Online, may_try: true, running: 0, busy: false, load: None };

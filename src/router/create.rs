@@ -3,16 +3,16 @@
 //!
 //! Concurrent first pushes create a single repository, because a name has only one import plan.
 
-use crate::database::repositories::{self, Import};
-use crate::database::{self, Database, DatabaseError, audit, fileservers};
-use crate::fleet::AgentClient;
-use crate::model::rng::Rng;
-use crate::model::checksum::Checksum;
-use crate::model::fleet::{Fileserver, ObjectFormat, is_repository_name, quorum};
-use crate::model::grant::Endpoint;
-use crate::model::id::FileserverId;
-use crate::repair::placement;
-use crate::repair::view::FleetView;
+use trued_db::repositories::{self, Import};
+use trued_db::{Database, DatabaseError, audit, fileservers};
+use trued_rpc::AgentClient;
+use trued_model::rng::Rng;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{Fileserver, ObjectFormat, is_repository_name, quorum};
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_planner::placement;
+use trued_planner::view::FleetView;
 use futures::future::join_all;
 use std::sync::Arc;
 
@@ -134,7 +134,7 @@ impl RepositoryCreator {
     }
 
     /// Replans an earlier unfinished creation if any of its fileservers no longer accepts replicas.
-    async fn replan_if_stale(&self, import: &mut Import, fleet: &[Fileserver]) -> database::Result<()> {
+    async fn replan_if_stale(&self, import: &mut Import, fleet: &[Fileserver]) -> trued_db::Result<()> {
         let accepts = |id: &FileserverId| fleet.iter().any(|fileserver| fileserver.id == *id && placement::accepts_replicas(fileserver));
         if import.fileservers.iter().all(accepts) {
             return Ok(());
@@ -150,7 +150,7 @@ impl RepositoryCreator {
         &self,
         import: &Import,
         fleet: &[Fileserver],
-    ) -> database::Result<Vec<(FileserverId, Checksum)>> {
+    ) -> trued_db::Result<Vec<(FileserverId, Checksum)>> {
         let mut created = self.create_replicas(import, &import.fileservers, fleet).await;
         if require_quorum(created.len(), import.replication_factor).is_ok() {
             return Ok(created);
@@ -196,7 +196,7 @@ fn require_quorum(available: usize, replication_factor: u32) -> Result<(), Creat
 }
 
 /// Returns `None` if the repository already exists or its import was finished concurrently.
-fn unless_exists<T>(created: database::Result<T>) -> database::Result<Option<T>> {
+fn unless_exists<T>(created: trued_db::Result<T>) -> trued_db::Result<Option<T>> {
     match created {
         Ok(created) => Ok(Some(created)),
         Err(DatabaseError::Rejected(why)) => {

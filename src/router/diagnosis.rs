@@ -1,11 +1,11 @@
 //! Attributes git failures to the request or to a replica by comparing the results of several
 //! replicas.
 
-use crate::database::routing::ReadReplica;
-use crate::fleet::AgentClient;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::read::{FailureKind, FailureReport, GitFailure};
-use crate::shutdown::Shutdown;
+use trued_db::routing::ReadReplica;
+use trued_rpc::AgentClient;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::read::{FailureKind, FailureReport, GitFailure};
+use trued_runtime::shutdown::Shutdown;
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -116,7 +116,7 @@ impl SuspectReplicas {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::balancer::tests::test_replica;
+    use crate::balancer::tests::test_replica;
     use FailureKind::{Interrupted, InvalidRequest, Other, Rejected, Transfer};
     use FailureReport::{Inconclusive, ServedElsewhere};
 

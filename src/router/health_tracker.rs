@@ -4,13 +4,13 @@
 
 use super::balancer::FileserverSnapshot;
 use super::detector::{FailureDetector, RequestOutcome, LocalHealth};
-use crate::database::Database;
-use crate::database::routing::{self, FileserverObservation};
-use crate::fleet::AgentClient;
-use crate::model::rng::Rng;
-use crate::model::grant::Endpoint;
-use crate::model::id::FileserverId;
-use crate::telemetry::metrics::router::RouterMetrics;
+use trued_db::Database;
+use trued_db::routing::{self, FileserverObservation};
+use trued_rpc::AgentClient;
+use trued_model::rng::Rng;
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::collections::BTreeMap;
@@ -257,7 +257,7 @@ mod tests {
     use super::super::detector::FAILURE_THRESHOLD;
     use super::super::push::testing::agents;
     use super::*;
-    use crate::telemetry::metrics::Metrics;
+    use trued_runtime::telemetry::metrics::Metrics;
 
     fn tracker() -> Arc<HealthTracker> {
         Arc::new(HealthTracker::new(agents(), Arc::new(Metrics::with_router().1)))

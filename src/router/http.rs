@@ -17,14 +17,14 @@ use super::route_cache::{GitRequestTarget, RouteCache, GitService, DatabaseDown,
 use super::push::{PushContext, PushCoordinator};
 use super::reads::{ReadError, ReadRouter, Remainder};
 use super::replay::{MAX_REPLAY_BYTES, ReplayableBody, ReplayBudget};
-use crate::body::BodyDeadline;
-use crate::clients::{self, ListenerLimits};
-use crate::database::routing::Route;
-use crate::fleet::GitReadOptions;
-use crate::model::wire::read::ReadService;
-use crate::shutdown::Shutdown;
-use crate::telemetry::metrics::router::RouterMetrics;
-use crate::tls::ServerCertificate;
+use trued_runtime::body::BodyDeadline;
+use trued_runtime::listener::{self, ListenerLimits};
+use trued_db::routing::Route;
+use trued_rpc::GitReadOptions;
+use trued_model::wire::read::ReadService;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+use trued_runtime::tls::ServerCertificate;
 use responses::GitResponseKind;
 use axum::Router;
 use axum::body::Body;
@@ -64,7 +64,7 @@ pub async fn serve(
     let connections = frontend.settings.max_concurrent_requests * CONNECTIONS_PER_REQUEST;
     let bounds = ListenerLimits { connections, send_timeout: frontend.settings.send_timeout };
     let routes = Router::new().fallback(handle).with_state(frontend);
-    clients::serve(listener, certificate, bounds, routes, tasks).await;
+    listener::serve(listener, certificate, bounds, routes, tasks).await;
 }
 
 /// An authorized request.
@@ -180,7 +180,7 @@ impl HttpFrontend {
             if let Err(error) = RepositoryCreator::validate_name(target.bare_name()) {
                 return Err(responses::bad_request(&error.to_string()).into());
             }
-            let empty_advertisement = crate::router::push::advertise_empty(version(headers));
+            let empty_advertisement = crate::push::advertise_empty(version(headers));
             return Err(push::response(empty_advertisement, permit).into());
         }
         if let Err(error) = self.creator.create(target.bare_name(), &user).await {
@@ -280,7 +280,7 @@ impl HttpFrontend {
                 return responses::unavailable(READ_ONLY_MESSAGE, 5);
             }
             let version = version(request.headers());
-            let advertisement = crate::router::push::advertise(&self.push_coordinator, route.id, version).await;
+            let advertisement = crate::push::advertise(&self.push_coordinator, route.id, version).await;
             return push::response(advertisement, permit);
         }
         let push_context = PushContext { repository: route.id, pusher: user };

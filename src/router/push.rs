@@ -9,21 +9,21 @@
 use super::detector::{RequestOutcome, LocalHealth};
 use super::route_cache::RouteCache;
 use super::health_tracker::HealthTracker;
-use crate::body::ByteStream;
-use crate::config::PushConfig;
-use crate::database::pushes::PushReplica;
-use crate::database::health::DatabaseState;
-use crate::database::{self, Database, repairs, repositories};
-use crate::fleet::AgentClient;
-use crate::model::rng::Rng;
-use crate::model::checksum::ChecksumKey;
-use crate::model::hidden_refs::HiddenRefs;
-use crate::model::id::RepositoryId;
-use crate::queue::ReconcileTrigger;
-use crate::repair::{Repair, library};
-use crate::settle::{RecoveryTimeouts as SettleBounds, RecoveryOutcome as Settled, PushRecovery};
-use crate::shutdown::Shutdown;
-use crate::telemetry::PushMetrics;
+use trued_runtime::body::ByteStream;
+use trued_config::PushConfig;
+use trued_db::pushes::PushReplica;
+use trued_db::health::DatabaseState;
+use trued_db::{Database, repairs, repositories};
+use trued_rpc::AgentClient;
+use trued_model::rng::Rng;
+use trued_model::checksum::ChecksumKey;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_queue::ReconcileTrigger;
+use trued_planner::{Repair, library};
+use trued_replication::push_recovery::{RecoveryTimeouts as SettleBounds, RecoveryOutcome as Settled, PushRecovery};
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::PushMetrics;
 use bytes::Bytes;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -151,7 +151,7 @@ pub struct PushCoordinator {
 impl PushCoordinator {
     /// Recovers a repository's open push if its lease has expired or it matches `own`, an ID and
     /// epoch.
-    async fn recover_push(&self, id: RepositoryId, own: Option<(i64, i64)>) -> database::Result<Settled> {
+    async fn recover_push(&self, id: RepositoryId, own: Option<(i64, i64)>) -> trued_db::Result<Settled> {
         let (database, agents, timeouts) = (&self.database, &self.agents, self.recovery_timeouts(id).await?);
         let recovery = PushRecovery { database, agents, owner: &self.router, timeouts, progress: None };
         recovery.recover(id, own).await
@@ -159,7 +159,7 @@ impl PushCoordinator {
 
     /// Returns the recovery timeouts. The stall timeout matches that of workers: it comes from the
     /// repair definition stored in the database, or else the built-in one.
-    async fn recovery_timeouts(&self, id: RepositoryId) -> database::Result<SettleBounds> {
+    async fn recovery_timeouts(&self, id: RepositoryId) -> trued_db::Result<SettleBounds> {
         let texts = repairs::definitions(&self.database).await?;
         let stored = texts.get(RECOVERY_REPAIR).and_then(|text| Repair::parse(RECOVERY_REPAIR, RECOVERY_REPAIR, text).ok());
         let repair = stored.or_else(|| library::shipped().ok()?.get(RECOVERY_REPAIR).cloned());

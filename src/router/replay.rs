@@ -4,7 +4,7 @@
 //! responding, so small requests are buffered completely. A request that exceeds the buffer is
 //! streamed to a single replica.
 
-use crate::body::BodyDeadline;
+use trued_runtime::body::BodyDeadline;
 use axum::body::{Body, BodyDataStream, Bytes};
 use futures::StreamExt as _;
 use std::sync::Arc;

@@ -4,8 +4,8 @@
 //! long one starts streaming after 128 KiB or one second. This adds a little latency to the first
 //! byte in exchange for fewer client-visible errors.
 
-use crate::fleet::{CallError, Frames};
-use crate::model::wire::read::{Frame, GitFailure};
+use trued_rpc::{CallError, Frames};
+use trued_model::wire::read::{Frame, GitFailure};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use std::time::Duration;

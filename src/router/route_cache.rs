@@ -5,9 +5,9 @@
 //! reflect later renames, removals or replicas going out of sync.
 
 use super::RouterSettings;
-use crate::database::routing::{self, Route};
-use crate::database::{self, Database};
-use crate::telemetry::metrics::router::RouterMetrics;
+use trued_db::routing::{self, Route};
+use trued_db::{Database};
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use percent_encoding::percent_decode_str;
 use std::collections::{HashMap, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -176,7 +176,7 @@ impl RouteCache {
 
     /// Queries the database. Retries once after a dropped connection, which does not imply an
     /// outage.
-    async fn query(&self, target: &GitRequestTarget) -> database::Result<Option<Route>> {
+    async fn query(&self, target: &GitRequestTarget) -> trued_db::Result<Option<Route>> {
         match routing::resolve(&self.db, &target.name, target.bare_name()).await {
             Err(error) if error.is_connection_lost() => routing::resolve(&self.db, &target.name, target.bare_name()).await,
             result => result,
@@ -301,9 +301,9 @@ impl CacheGenerations {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::tests::{terminate_sessions, postgres};
-    use crate::model::id::RepositoryId;
-    use crate::telemetry::metrics::Metrics;
+    use trued_db::testing::{terminate_sessions, postgres};
+    use trued_model::id::RepositoryId;
+    use trued_runtime::telemetry::metrics::Metrics;
 
     fn parse_url(address: &str) -> Option<GitRequestTarget> {
         let (path, query) =
@@ -333,7 +333,7 @@ mod tests {
     async fn dropped_connection_is_not_an_outage() {
         let Some(scratch) = postgres().await else { return };
         let (_, metrics) = Metrics::with_router();
-        let settings = crate::router::tests::settings();
+        let settings = crate::tests::settings();
         let route_cache = RouteCache::new(scratch.database().clone(), &settings, Arc::new(metrics));
         terminate_sessions(&scratch).await;
         assert!(route_cache.resolve(&parse_url("/a/git-upload-pack").unwrap()).await.unwrap().is_none());

@@ -3,10 +3,10 @@
 //! Steps first run optimistically. Only when a push invalidates their work do they raise the
 //! barrier, so attempts on idle repositories cost no extra SQL.
 
-use crate::database::pushes::{self, barrier};
-use crate::database::{self, Database};
-use crate::model::Millis;
-use crate::model::id::RepositoryId;
+use trued_db::pushes::{self, barrier};
+use trued_db::{Database};
+use trued_model::Millis;
+use trued_model::id::RepositoryId;
 use std::time::Duration;
 use tokio::sync::Mutex;
 use tokio::time::Instant;
@@ -34,7 +34,7 @@ impl WriteBarrier {
         db: &Database,
         repository: RepositoryId,
         epoch: i64,
-    ) -> database::Result<bool> {
+    ) -> trued_db::Result<bool> {
         let mut slot = self.0.lock().await;
         if slot.is_none() {
             let until = barrier::raise(db, repository, epoch).await?;

@@ -3,15 +3,15 @@
 
 use super::outcome::StepOutcome;
 use super::{Worker, millis};
-use crate::database::{attempts, fileservers, findings, inventory, pushes, replicas, repositories, maintenance};
-use crate::model::Millis;
-use crate::model::attempt::{Attempt, AttemptEvent, AttemptOutcome, Step};
-use crate::model::rng::Rng;
-use crate::model::finding::Subject;
-use crate::model::grant::Endpoint;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::repair::file::RetryPolicy;
-use crate::telemetry::traces;
+use trued_db::{attempts, fileservers, findings, inventory, pushes, replicas, repositories, maintenance};
+use trued_model::Millis;
+use trued_model::attempt::{Attempt, AttemptEvent, AttemptOutcome, Step};
+use trued_model::rng::Rng;
+use trued_model::finding::Subject;
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_planner::file::RetryPolicy;
+use trued_runtime::telemetry::traces;
 use std::time::Duration;
 
 /// Maximum number of tries to write an outcome. After that the lease expires and the goal is
@@ -248,7 +248,7 @@ mod tests {
 
     #[test]
     fn failure_backoff_is_jittered_and_capped_at_one_hour() {
-        let (rng, shipped) = (Rng::new(1), crate::repair::library::shipped().unwrap());
+        let (rng, shipped) = (Rng::new(1), trued_planner::library::shipped().unwrap());
         let retry = shipped.by_name["re-replicate"].retry;
         for (tries, max_delay) in [(1, 30_000), (2, 60_000), (5, 480_000), (8, 3_600_000), (99, 3_600_000)] {
             let delays: BTreeSet<_> = (0..1_000).map(|_| failure_backoff(Some(retry), tries, &rng)).collect();

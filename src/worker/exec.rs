@@ -8,11 +8,11 @@
 
 use super::Worker;
 use super::outcome::StepOutcome;
-use crate::clock;
-use crate::database::{fileservers, findings, repositories};
-use crate::model::attempt::Attempt;
-use crate::model::finding::{Finding, Subject};
-use crate::program;
+use trued_runtime::clock;
+use trued_db::{fileservers, findings, repositories};
+use trued_model::attempt::Attempt;
+use trued_model::finding::{Finding, Subject};
+use trued_runtime::subprocess;
 use std::time::Duration;
 use tokio_util::task::TaskTracker;
 
@@ -46,7 +46,7 @@ impl ProgramRunner {
     /// Waits for cancelled programs to exit, for at most twice their termination timeout.
     pub(super) async fn wait_for_exit(&self) {
         self.reaper.close();
-        let _ = tokio::time::timeout(program::TERMINATION_TIMEOUT * 2, self.reaper.wait()).await;
+        let _ = tokio::time::timeout(subprocess::TERMINATION_TIMEOUT * 2, self.reaper.wait()).await;
     }
 }
 
@@ -102,14 +102,14 @@ impl Worker {
         let Some(executable) = command.first() else {
             return Err(StepOutcome::Unavailable(format!("this worker has no repair file with a program for {}", attempt.repair)));
         };
-        let path = program::check_executable(executable).map_err(StepOutcome::failed)?;
+        let path = subprocess::check_executable(executable).map_err(StepOutcome::failed)?;
         let timeout = Duration::from_millis(u64::try_from(attempt.plan.deadline_ms).unwrap_or(0));
         let Some(finding) = findings::by_id(&self.database, attempt.finding_id).await? else {
             return Err(StepOutcome::Stale("the finding is closed".into()));
         };
         let subject_input = self.subject_input(&attempt.subject).await?;
         let input = encode_input(attempt, &finding, subject_input, timeout)?;
-        let exit = program::run(&path, &command[1..], &input, timeout, &self.programs.reaper).await;
+        let exit = subprocess::run(&path, &command[1..], &input, timeout, &self.programs.reaper).await;
         Ok(exit_outcome(&exit.map_err(StepOutcome::failed)?, timeout))
     }
 
@@ -154,21 +154,21 @@ fn encode_input(attempt: &Attempt, finding: &Finding, subject: SubjectInput, tim
 }
 
 /// Maps a program's exit to an outcome. The last line of output becomes the message.
-fn exit_outcome(exit: &program::ProgramOutput, timeout: Duration) -> StepOutcome {
+fn exit_outcome(exit: &subprocess::ProgramOutput, timeout: Duration) -> StepOutcome {
     let output_or = |fallback: String| if exit.message.is_empty() { fallback } else { exit.message.clone() };
     match exit.termination {
-        program::Termination::Exit(0) => StepOutcome::Succeeded { message: output_or("done".into()), bytes: 0 },
-        program::Termination::Exit(EX_TEMPFAIL) => StepOutcome::Unavailable(output_or("the program requested a later retry".into())),
-        program::Termination::Exit(code) => StepOutcome::failed(match exit.message.as_str() {
+        subprocess::Termination::Exit(0) => StepOutcome::Succeeded { message: output_or("done".into()), bytes: 0 },
+        subprocess::Termination::Exit(EX_TEMPFAIL) => StepOutcome::Unavailable(output_or("the program requested a later retry".into())),
+        subprocess::Termination::Exit(code) => StepOutcome::failed(match exit.message.as_str() {
             "" => format!("exit code {code} with no output"),
             output => format!("exit code {code}: {output}"),
         }),
-        program::Termination::Signal => StepOutcome::failed(output_or("the program was killed by a signal".into())),
-        program::Termination::TimedOut => {
+        subprocess::Termination::Signal => StepOutcome::failed(output_or("the program was killed by a signal".into())),
+        subprocess::Termination::TimedOut => {
             StepOutcome::failed(format!("the program timed out after {} s and was killed", timeout.as_secs()))
         }
-        program::Termination::OutputLimit => {
-            StepOutcome::failed(format!("the program exceeded {} MiB of output and was killed", program::MAX_OUTPUT_BYTES >> 20))
+        subprocess::Termination::OutputLimit => {
+            StepOutcome::failed(format!("the program exceeded {} MiB of output and was killed", subprocess::MAX_OUTPUT_BYTES >> 20))
         }
     }
 }

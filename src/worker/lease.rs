@@ -1,8 +1,7 @@
 //! Lease renewal for a running attempt.
 
-use crate::database;
-use crate::model::rng::Rng;
-use crate::model::wire::OperationProgress;
+use trued_model::rng::Rng;
+use trued_model::wire::OperationProgress;
 use futures::future::BoxFuture;
 use std::time::Duration;
 use tokio::sync::watch;
@@ -19,7 +18,7 @@ pub(super) struct LeaseKeeper<'a> {
     /// Renews the lease and stores a progress message. Returns `false` if the lease has another
     /// owner.
     #[allow(clippy::type_complexity, reason = "a single closure type, documented by its field")]
-    pub(super) renew_fn: Box<dyn Fn(Option<String>) -> BoxFuture<'a, database::Result<bool>> + Send + Sync + 'a>,
+    pub(super) renew_fn: Box<dyn Fn(Option<String>) -> BoxFuture<'a, trued_db::Result<bool>> + Send + Sync + 'a>,
 }
 
 impl LeaseKeeper<'_> {
@@ -78,7 +77,7 @@ pub(super) fn format_size(bytes: i64) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::DatabaseError;
+    use trued_db::DatabaseError;
     use futures::FutureExt as _;
     use std::sync::atomic::{AtomicUsize, Ordering};
 
@@ -89,7 +88,7 @@ mod tests {
         rng: &'a Rng,
         duration: Duration,
         calls: &'a AtomicUsize,
-        response: impl Fn(usize) -> database::Result<bool> + Send + Sync + 'a,
+        response: impl Fn(usize) -> trued_db::Result<bool> + Send + Sync + 'a,
     ) -> LeaseKeeper<'a> {
         let renew_fn = move |_| {
             let response = response(calls.fetch_add(1, Ordering::SeqCst));

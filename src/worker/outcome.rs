@@ -1,9 +1,9 @@
 //! Attempt outcomes, and the mapping from RPC and database errors to them.
 
-use crate::database::DatabaseError;
-use crate::fleet::CallError;
-use crate::model::id::FileserverId;
-use crate::model::wire::RpcErrorCode;
+use trued_db::DatabaseError;
+use trued_rpc::CallError;
+use trued_model::id::FileserverId;
+use trued_model::wire::RpcErrorCode;
 
 /// The result of running one attempt.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -92,7 +92,7 @@ pub(super) fn rpc_error_code(error: &CallError) -> Option<RpcErrorCode> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::RpcError;
+    use trued_model::wire::RpcError;
 
     fn rejection(code: RpcErrorCode) -> StepOutcome {
         StepOutcome::from_rpc_error(CallError::Rejected(RpcError::new(code, "x")), Some(FileserverId(7)))

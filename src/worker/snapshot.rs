@@ -1,12 +1,12 @@
 //! The database snapshot that a step works from, and validation of the plan against it.
 
 use super::outcome::StepOutcome;
-use crate::database::{self, Database, fileservers, pushes, repositories};
-use crate::model::attempt::{Attempt, Plan, Step};
-use crate::model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository};
-use crate::model::grant::Endpoint;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::ReplicaIdentity;
+use trued_db::{Database, fileservers, pushes, repositories};
+use trued_model::attempt::{Attempt, Plan, Step};
+use trued_model::fleet::{Fileserver, Health, Intent, Replica, ReplicaState, Repository};
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::ReplicaIdentity;
 use std::collections::BTreeMap;
 
 /// A repository with its replicas and the relevant fileservers.
@@ -40,7 +40,7 @@ impl RepositorySnapshot {
         db: &Database,
         id: RepositoryId,
         attempt: &Attempt,
-    ) -> database::Result<Option<Self>> {
+    ) -> trued_db::Result<Option<Self>> {
         let Some(repository) = repositories::by_id(db, id).await? else { return Ok(None) };
         let replicas = repositories::replicas_of(db, &[id]).await?;
         let named_ids = [attempt.plan.source_id, attempt.plan.destination_id, attempt.subject.fileserver()];
@@ -52,7 +52,7 @@ impl RepositorySnapshot {
     }
 
     /// Whether a push has happened since the snapshot was taken, or is in progress.
-    pub(super) async fn is_outdated(&self, db: &Database) -> database::Result<bool> {
+    pub(super) async fn is_outdated(&self, db: &Database) -> trued_db::Result<bool> {
         // Order matters: a push that closed before the first query has advanced the version by the
         // second.
         if pushes::blockers(db, self.repository.id).await?.open_push.is_some() {

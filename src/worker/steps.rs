@@ -4,12 +4,12 @@ use super::Worker;
 use super::barrier::WriteBarrier;
 use super::snapshot::{StepEndpoints, RepositorySnapshot};
 use super::outcome::StepOutcome;
-use crate::database::repositories;
-use crate::fleet::{AgentClient, CallError, CallControl};
-use crate::model::attempt::{Attempt, Step};
-use crate::model::grant::Endpoint;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::{ChecksumResponse, ChecksumRequest, OperationProgress};
+use trued_db::repositories;
+use trued_rpc::{AgentClient, CallError, CallControl};
+use trued_model::attempt::{Attempt, Step};
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::{ChecksumResponse, ChecksumRequest, OperationProgress};
 use std::time::Duration;
 
 mod catch_up;
@@ -74,7 +74,7 @@ impl StepContext<'_> {
     }
 
     /// Loads a fresh snapshot. Returns `None` if the repository no longer exists.
-    async fn load_snapshot(&self) -> crate::database::Result<Option<RepositorySnapshot>> {
+    async fn load_snapshot(&self) -> trued_db::Result<Option<RepositorySnapshot>> {
         RepositorySnapshot::load(&self.worker.database, self.repository, self.attempt).await
     }
 
@@ -209,7 +209,7 @@ impl StepContext<'_> {
 }
 
 /// Whether an RPC error code means that the replica is corrupt or missing.
-fn is_corrupt_or_missing(code: crate::model::wire::RpcErrorCode) -> bool {
-    use crate::model::wire::RpcErrorCode::{Corrupt, NotFound};
+fn is_corrupt_or_missing(code: trued_model::wire::RpcErrorCode) -> bool {
+    use trued_model::wire::RpcErrorCode::{Corrupt, NotFound};
     matches!(code, Corrupt | NotFound)
 }

@@ -1,23 +1,23 @@
 //! Test fleet for the worker: a real database and real RPCs to in-memory fake agents.
 
 use super::{ProgramRunner, Recheck, WorkerSettings, Worker};
-use crate::database::findings::{FindingMerge, MergeParams};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{Database, attempts, fileservers, findings, repositories};
-use crate::fleet::AgentClient;
-use crate::model::attempt::{Plan, Step};
-use crate::model::rng::Rng;
-use crate::model::checksum::Checksum;
-use crate::model::contents::EpochsResponse;
-use crate::model::finding::{Violation, Finding, PlanHints, PriorityClass, Subject};
-use crate::model::fleet::{Health, ObjectFormat, Replica, Repository};
-use crate::model::grant::{Credentials, GRANT_HEADER, Grant, Component, Role};
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::{ChecksumResponse, CopyResponse, StreamMessage, OperationProgress, RpcError, RpcErrorCode, RepackResponse};
-use crate::queue::AttemptNotifier;
-use crate::repair::RepairSet;
-use crate::repair::testing::repair;
-use crate::telemetry::metrics::loops::LoopMetrics;
+use trued_db::findings::{FindingMerge, MergeParams};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, attempts, fileservers, findings, repositories};
+use trued_rpc::AgentClient;
+use trued_model::attempt::{Plan, Step};
+use trued_model::rng::Rng;
+use trued_model::checksum::Checksum;
+use trued_model::contents::EpochsResponse;
+use trued_model::finding::{Violation, Finding, PlanHints, PriorityClass, Subject};
+use trued_model::fleet::{Health, ObjectFormat, Replica, Repository};
+use trued_model::grant::{Credentials, GRANT_HEADER, Grant, Component, Role};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::{ChecksumResponse, CopyResponse, StreamMessage, OperationProgress, RpcError, RpcErrorCode, RepackResponse};
+use trued_queue::AttemptNotifier;
+use trued_planner::RepairSet;
+use trued_planner::testing::repair;
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
 use axum::Router;
 use axum::body::{Body, Bytes};
 use axum::extract::{Path, State};
@@ -272,7 +272,7 @@ impl WorkerTestFleet {
             programs: ProgramRunner::new(true),
             recheck: Arc::new(FixedRecheck(Arc::clone(&self.still_violated))),
             notifications: AttemptNotifier::in_process(),
-            trigger: crate::queue::ReconcileTrigger::new(),
+            trigger: trued_queue::ReconcileTrigger::new(),
             metrics: LoopMetrics::default(),
             rng: Arc::new(Rng::new(1)),
         }

@@ -2,16 +2,16 @@
 
 use super::testing::{PanickingRecheck, GENERATION, fleet, fast_settings, eventually, sum, verdict};
 use super::{ProgramRunner, WorkerSettings};
-use crate::database::replicas::begin_copy;
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{attempts, fileservers, findings, repositories};
-use crate::model::attempt::{AttemptState, Step};
-use crate::model::finding::Subject;
-use crate::model::fleet::{Health, ReplicaState};
-use crate::model::wire::RpcErrorCode;
-use crate::repair::plan::plan;
-use crate::repair::testing::{replica_finding, repair};
-use crate::repair::view::{FleetView, RepositoryView};
+use trued_db::replicas::begin_copy;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{attempts, fileservers, findings, repositories};
+use trued_model::attempt::{AttemptState, Step};
+use trued_model::finding::Subject;
+use trued_model::fleet::{Health, ReplicaState};
+use trued_model::wire::RpcErrorCode;
+use trued_planner::plan::plan;
+use trued_planner::testing::{replica_finding, repair};
+use trued_planner::view::{FleetView, RepositoryView};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;

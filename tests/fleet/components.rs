@@ -75,7 +75,7 @@ fn settings(directory: &Path, redis: &str, stale_reads: bool) -> String {
 
 /// Writes editable copies of the built-in goals and repairs, with short retry delays.
 fn write_files(directory: &Path) {
-    trued::repair::library::write_shipped(&directory.join("repairs")).expect("write repair files");
+    trued_planner::library::write_shipped(&directory.join("repairs")).expect("write repair files");
     for file in std::fs::read_dir(directory.join("repairs")).expect("repairs").flatten() {
         let text = std::fs::read_to_string(file.path()).expect("read repair file");
         let quick = text.lines().map(|line| match line.split(' ').next() {

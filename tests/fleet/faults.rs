@@ -210,7 +210,7 @@ impl FaultInjector {
         eprintln!(
             "fault: {:?} on {target} for {duration:?}, at {}, after {pushes} pushes",
             step.kind,
-            trued::clock::now()
+            trued_runtime::clock::now()
         );
         *self.injected.entry(step.kind).or_default() += 1;
         self.running.push(ActiveFault { until: Instant::now() + duration, node, undo });

@@ -114,7 +114,7 @@ pub fn find_stale_reads(links: &[ChainUpdate], last: &RefValue, observed: &[Obse
     let is_stale = |read: &&ObservedRead| {
         let newest = path.iter().rposition(|link| {
             let counts = !stale_reads || link.router == read.router;
-            link.how == PushOutcome::Acknowledged && link.ended <= read.started && counts
+            link.outcome == PushOutcome::Acknowledged && link.finished <= read.started && counts
         });
         let newest = newest.map_or(0, |position| position + 1);
         match &read.value {

@@ -65,7 +65,7 @@ fn nothing_acknowledged_is_lost_whatever_fails() {
     if network::rerun_in_namespace("nothing_acknowledged_is_lost_whatever_fails") {
         return;
     }
-    let seed = env_number("TRUED_TEST_SEED").unwrap_or_else(|| trued::clock::now().unsigned_abs() % 1_000_000);
+    let seed = env_number("TRUED_TEST_SEED").unwrap_or_else(|| trued_runtime::clock::now().unsigned_abs() % 1_000_000);
     let duration = secs(env_number("TRUED_TEST_FLEET").unwrap_or(30));
     let all = std::env::var_os("TRUED_TEST_ALL_FAULTS").is_some();
     println!("TRUED_TEST_SEED={seed}");
@@ -201,7 +201,7 @@ fn assert_recovers(fleet: &mut ChaosFleet, state: &SharedState, clients: &[Clien
     wait_until_healthy(fleet, state, timeout);
     println!("healthy after {:?}", started.elapsed());
     override_params(fleet, &MAINTENANCE_OVERRIDES, false);
-    let restored_at = trued::clock::now();
+    let restored_at = trued_runtime::clock::now();
     wait_until("every goal is met", timeout, || fleet.met_since(restored_at));
     println!("every goal is met after {:?}", started.elapsed());
     // Check that later repairs broke nothing.

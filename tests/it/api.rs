@@ -261,7 +261,7 @@ fn receive_delivery(hook: &TcpListener, timeout: Duration, response: &str) -> Op
     write!(stream, "HTTP/1.1 {response}\r\ncontent-length: 0\r\nconnection: close\r\n\r\n").expect("answered");
     let seconds =
         signature.trim_start_matches("t=").split(',').next().expect("missing timestamp").parse().expect("seconds");
-    assert_eq!(signature, trued::webhook::signature(b"s3cret", seconds, &body));
+    assert_eq!(signature, trued_controller::webhook::signature(b"s3cret", seconds, &body));
     assert!(length < 100_000, "event too large: {length} bytes");
     Some(Delivery { body: serde_json::from_slice(&body).expect("JSON") })
 }

@@ -36,7 +36,7 @@ fn every_benchmark_reports_results() {
     let fleet = bench(&database, "fleet --repositories 300 --fileservers 6 --racks 3 --stale 1%");
     assert_eq!(integer(&fleet, "/replicas"), Some(900));
     let goals = bench(&database, "goals --rounds 1");
-    assert_eq!(goals["goals"].as_array().map(Vec::len), Some(trued::goal::builtin::FILES.len()));
+    assert_eq!(goals["goals"].as_array().map(Vec::len), Some(trued_goals::builtin::FILES.len()));
     for goal in goals["goals"].as_array().expect("expected an array") {
         assert!(number(goal, "/median_ms") > 0.0 && goal["name"].is_string());
         assert!(number(goal, "/rows") >= 0.0 && number(goal, "/cpu_ms") >= 0.0);
@@ -44,7 +44,7 @@ fn every_benchmark_reports_results() {
     let growth = bench(&database, "growth --repositories 900,300 --rounds 1");
     let sizes = [0, 1].map(|size| integer(&growth, &format!("/sizes/{size}/repositories")));
     assert_eq!(sizes, [Some(300), Some(900)]);
-    assert_eq!(growth["growth"].as_array().map(Vec::len), Some(trued::goal::builtin::FILES.len() + 3));
+    assert_eq!(growth["growth"].as_array().map(Vec::len), Some(trued_goals::builtin::FILES.len() + 3));
     assert!(number(&growth, "/growth/0/ms/1") > 0.0 && growth["growth"][0]["slope"].is_number());
     let kept = format!("sqlite:{}", directory.path().join("kept.db").display());
     let growth = bench(&kept, "growth --repositories 300,200 --rounds 1 --keep");

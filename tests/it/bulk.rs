@@ -6,9 +6,9 @@ use serde_json::Value;
 use std::io::{Read as _, Write as _};
 use std::process::Stdio;
 use std::time::Instant;
-use trued::bench::responses;
-use trued::database::scratch::ScratchDatabase;
-use trued::shutdown::Shutdown;
+use trued_bench::responses;
+use trued_db::scratch::ScratchDatabase;
+use trued_runtime::shutdown::Shutdown;
 
 /// Runs a command in a terminal. At the prompt, calls `meanwhile` and then types `number`. Returns
 /// the exit code and output.

@@ -23,7 +23,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
-use trued::model::rng::Rng;
+use trued_model::rng::Rng;
 
 /// Uses short leases so that paused routers often outlast them.
 const SETTINGS: &str = "[goals]\nschedule = \"*/5 * * * * *\"\n[push]\nlease = \"6s\"\n\
@@ -310,7 +310,7 @@ fn pushes_are_durable_and_atomic_under_faults() {
         // Goals ignore offline fileservers, so wait for them to be online first.
         world.fleet.wait_until_online();
         recover_open_pushes(&world.fleet, &work_dir);
-        (fault_count, trued::clock::now(), draining.join().expect("drain thread panicked"))
+        (fault_count, trued_runtime::clock::now(), draining.join().expect("drain thread panicked"))
     });
     let fleet = &world.fleet;
     fleet.wait_until_countable();

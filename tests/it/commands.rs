@@ -179,7 +179,7 @@ fn every_command_has_documented_json_and_exit_code() {
     up.launch();
     let known: BTreeSet<&str> = COMMANDS.iter().map(|(path, ..)| *path).chain(SKIPPED_COMMANDS).collect();
     // Bench commands use their own database and not the API.
-    let leaves = trued::cli::args::examples::runnable_commands();
+    let leaves = trued_cli::args::examples::runnable_commands();
     for path in leaves.iter().filter(|path| !path.starts_with("bench ")) {
         assert!(known.contains(path.as_str()), "`trued {path}` is not covered by this test");
     }

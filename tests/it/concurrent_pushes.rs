@@ -249,7 +249,7 @@ fn at_most_one_conflicting_push_wins() {
 /// Returns settings that repack replicas frequently during the pushes.
 fn frequent_repack_settings(dir: &Path) -> String {
     let goals = dir.join("goals");
-    trued::goal::builtin::write_builtin(&goals).expect("write goal files");
+    trued_goals::builtin::write_builtin(&goals).expect("write goal files");
     let file = goals.join("replicas-packed.sql");
     let text = std::fs::read_to_string(&file).expect("read");
     std::fs::write(file, text.replace("rest = 10m", "rest = 15s")).expect("written");

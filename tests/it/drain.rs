@@ -15,8 +15,8 @@ use std::process::{Command, Output, Stdio};
 use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
-use trued::model::grant::{Action, Endpoint, Credentials, GRANT_HEADER, Grant};
-use trued::model::id::RepositoryId;
+use trued_model::grant::{Action, Endpoint, Credentials, GRANT_HEADER, Grant};
+use trued_model::id::RepositoryId;
 
 const REPOSITORIES: usize = 6;
 
@@ -50,7 +50,7 @@ fn reader(up: &LocalFleet, name: &str, fileserver: &str) -> DirectReader {
         destination: Endpoint { name: fileserver.to_owned(), url: format!("http://127.0.0.1:{port}") },
         source: None,
         epoch: None,
-        expires_at: trued::clock::now() + 600_000,
+        expires_at: trued_runtime::clock::now() + 600_000,
     };
     let grant = grant.sign(&credentials.signing_key().expect("invalid signing key"));
     DirectReader { port, path: format!("/v1/repositories/{id}/git"), grant }

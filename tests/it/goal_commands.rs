@@ -7,7 +7,7 @@ use crate::support::{secs, wait_until};
 use serde_json::{Value, json};
 use sqlx::{Connection as _, PgConnection, SqliteConnection};
 use tokio::runtime::Runtime;
-use trued::database::scratch::ScratchDatabase;
+use trued_db::scratch::ScratchDatabase;
 
 const LOW_SEVERITY_GOAL: &str = "-- goal: probe\n-- summary: Nothing is wrong.\n-- subject: key\n-- severity: low\n--\nSELECT 'a' AS key, 'r' AS reason WHERE 1 > 0 UNION ALL SELECT 'b', 'r' WHERE 1 > 0\n";
 
@@ -181,7 +181,7 @@ fn external_database_outage_affects_only_its_goals() {
     for (name, forge) in forges {
         runtime.block_on(forge.close());
         unreachable.push(format!("{name}-is-empty"));
-        let since = trued::clock::now();
+        let since = trued_runtime::clock::now();
         wait_until("only goals with an unreachable database are unknown", secs(90), || {
             let status = up.json(&["status"]);
             let goals = status["goals"].as_array().expect("goals");

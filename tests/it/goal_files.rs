@@ -169,7 +169,7 @@ fn wait_until_reported(fleet: &TestFleet, name: &str, all: &[&str], earlier: usi
 
 /// Waits for an evaluation of the last valid version that starts after this call.
 fn assert_still_evaluated(fleet: &TestFleet, name: &str) {
-    let now = trued::clock::now();
+    let now = trued_runtime::clock::now();
     wait_until("the last valid version is evaluated", secs(30), || {
         let status = fleet.json(&["status"]);
         let goals = status["goals"].as_array().expect("goals");

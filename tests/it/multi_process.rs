@@ -145,7 +145,7 @@ fn clock_skew_causes_no_early_takeover_or_duplicate_evaluation() {
     wait_until("the controller responds", secs(60), || {
         if fleet.try_replicas("heavy").len() == 3 { Ok(()) } else { Err(fleet.logs()) }
     });
-    let started = trued::clock::now();
+    let started = trued_runtime::clock::now();
     let jumps = [["+3600", "-3600"], ["+0", "+0"], ["-3600", "+3600"]];
     let jumps = if is_long() { &jumps[..] } else { &jumps[..2] };
     for (n, jump) in jumps.iter().enumerate() {

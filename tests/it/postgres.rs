@@ -11,7 +11,7 @@ use crate::support::{scaled_timeout, secs, wait_until};
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio_util::sync::CancellationToken;
-use trued::database::Database;
+use trued_db::Database;
 
 const SETTINGS: &str = "[goals]\nschedule = \"*/3 * * * * *\"\n[worker]\nlease = \"15s\"\n\
                         [router]\nanonymous_reads = true\nanonymous_writes = true\n";
@@ -150,7 +150,7 @@ fn wait_for_database_health(fleet: &TestFleet, fragment: Option<&str>) {
 
 /// Asserts that health recovers, a goal is evaluated and a repair completes.
 fn assert_work_resumes(fleet: &TestFleet, after: &str, repository: usize) {
-    let (returned, since) = (Instant::now(), trued::clock::now());
+    let (returned, since) = (Instant::now(), trued_runtime::clock::now());
     wait_until(&format!("{after}: goals are evaluated again"), scaled_timeout(RESUME_TIMEOUT), || {
         let status = fleet.json(&["status"]);
         let goals = status["goals"].as_array().expect("goals").iter();

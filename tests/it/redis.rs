@@ -152,7 +152,7 @@ fn flush_pending_notification(redis: &Redis, fleet: &TestFleet, failed: usize) -
     redis.send_ok("FLUSHALL");
     assert!(!notification_keys().contains(":reminders"), "the notification should be gone");
     fleet.workers[0].signal("CONT");
-    trued::clock::now()
+    trued_runtime::clock::now()
 }
 
 fn deliveries_failed(fleet: &TestFleet) -> usize {

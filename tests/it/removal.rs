@@ -86,7 +86,7 @@ fn crash_cases(directory: &Path, engine: &TestDatabase, crash_cases: &[(&str, Vi
 /// Writes the built-in goals, changed to remove excess replicas immediately.
 pub fn goals_with_immediate_trim(directory: &Path) -> PathBuf {
     let goals = directory.join("goals");
-    trued::goal::builtin::write_builtin(&goals).expect("write goal files");
+    trued_goals::builtin::write_builtin(&goals).expect("write goal files");
     let file = goals.join("replicas-not-excess.sql");
     let text = std::fs::read_to_string(&file).expect("read");
     std::fs::write(file, text.replace("patience = 1h", "patience = 1s")).expect("written");

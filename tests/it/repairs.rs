@@ -4,7 +4,7 @@
 use crate::support::engine::TestDatabase;
 use crate::support::fleet::TestFleet;
 use crate::support::{secs, wait_until};
-use trued::database::{Database, repairs};
+use trued_db::{Database, repairs};
 
 const SETTINGS: &str = "[goals]\npoll = \"1s\"\n";
 

@@ -304,11 +304,11 @@ fn cached_reads_continue_during_database_outage() {
     assert!(http_get(&metrics_address, "/metrics").contains("trued_router_without_sql 0"));
 }
 
-fn peer_reports(url: &str) -> Vec<trued::database::routing::PeerReport> {
+fn peer_reports(url: &str) -> Vec<trued_db::routing::PeerReport> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("build runtime");
     runtime.block_on(async {
-        let db = trued::database::Database::open(url).await.expect("open database");
-        trued::database::routing::peer_reports(&db, 30_000).await.expect("read")
+        let db = trued_db::Database::open(url).await.expect("open database");
+        trued_db::routing::peer_reports(&db, 30_000).await.expect("read")
     })
 }
 

@@ -15,11 +15,11 @@ use crate::support::{secs, wait_until};
 use client::SoakClient;
 use std::time::{Duration, Instant};
 use tokio::runtime::Runtime;
-use trued::bench::agents::{self, SimulatedAgents, AgentBehaviour};
-use trued::database::{Database, evaluations, fileservers, synthetic_fleet};
-use trued::goal::builtin::FILES;
-use trued::model::fleet::Fileserver;
-use trued::shutdown::Shutdown;
+use trued_bench::agents::{self, SimulatedAgents, AgentBehaviour};
+use trued_db::{Database, evaluations, fileservers, synthetic_fleet};
+use trued_goals::builtin::FILES;
+use trued_model::fleet::Fileserver;
+use trued_runtime::shutdown::Shutdown;
 
 /// Results are asserted only for runs this long. In shorter runs, caches are still warming and
 /// other tests interfere.

@@ -11,10 +11,10 @@ use crate::support::up::{ReplicaInfo, check_healthy, assert_healthy};
 use crate::support::{scaled_timeout, secs, wait_until};
 use std::collections::BTreeMap;
 use std::path::Path;
-use trued::fleet::AgentClient;
-use trued::model::grant::Endpoint;
-use trued::model::id::RepositoryId;
-use trued::model::wire::QuarantineRequest;
+use trued_rpc::AgentClient;
+use trued_model::grant::Endpoint;
+use trued_model::id::RepositoryId;
+use trued_model::wire::QuarantineRequest;
 
 /// Uses short leases so that they expire during the test.
 const SETTINGS: &str = r#"
@@ -51,7 +51,7 @@ fn killed_workers_transfer_is_taken_over() {
         wait_until("a transfer is running", secs(60), || partial_replica(&fleet).map_or(Err("none".into()), |_| Ok(())));
         assert_eq!(live(&fleet), 3, "a partial replica must not be live");
         fleet.workers[0].kill();
-        let killed = trued::clock::now();
+        let killed = trued_runtime::clock::now();
         fleet.start_worker();
         fleet.wait_until_goals_met(CONVERGENCE_TIMEOUT_SECS);
         let finished = history::attempts(&engine.url);

@@ -15,7 +15,7 @@ use std::path::{Path, PathBuf};
 const CHECK: &str = include_str!("web_ui/check.js");
 
 /// Source of the route table, used to check that every route is tested.
-const ROUTES: &str = include_str!("../../src/http/ui.rs");
+const ROUTES: &str = include_str!("../../src/api/ui.rs");
 
 /// A repository name that injects an image with a script handler.
 const HOSTILE_NAME: &str = "<img src=x onerror=alert(1)>";

@@ -332,7 +332,7 @@ impl TestFleet {
 
     /// Waits until every goal is met by an evaluation that started after this call.
     pub fn wait_until_goals_met(&self, timeout_secs: u64) {
-        let since = trued::clock::now();
+        let since = trued_runtime::clock::now();
         wait_until("every goal is met", secs(timeout_secs), || {
             let status = self.json(&["status"]);
             goals_met_since(&status, since).map_err(|last| format!("{last}\n{}", self.logs()))
@@ -352,5 +352,5 @@ impl TestFleet {
 
 /// Writes a private copy of the built-in repairs for the test to edit.
 fn write_shipped(directory: &Path) {
-    trued::repair::library::write_shipped(&directory.join("repairs")).expect("write repair files");
+    trued_planner::library::write_shipped(&directory.join("repairs")).expect("write repair files");
 }

@@ -4,7 +4,7 @@ use sqlx::FromRow;
 use sqlx::postgres::PgRow;
 use sqlx::sqlite::SqliteRow;
 use std::str::FromStr as _;
-use trued::goal::schedule::Timetable;
+use trued_goals::schedule::Timetable;
 
 /// A finished attempt.
 #[derive(Debug, Clone, FromRow)]

@@ -128,7 +128,7 @@ impl LocalFleet {
     /// elapsed time.
     pub fn wait_until_goals_met(&self, timeout_secs: u64) -> std::time::Duration {
         let started = std::time::Instant::now();
-        let since = trued::clock::now();
+        let since = trued_runtime::clock::now();
         let check = || goals_met_since(&self.json(&["status"]), since);
         wait_until_with_diagnostics("every goal is met", secs(timeout_secs), check, || self.diagnostics());
         started.elapsed()

@@ -222,7 +222,7 @@ fn tests_do_not_run() {
 
 #[test]
 fn imports_are_seen_in_lists_and_in_paths() {
-    let text = "use crate::{goal::{file, x}, repair};\nfn a() { crate::fleet::b() } // crate::agent";
+    let text = "use crate::{goal::{file, x}, repair};\nfn a() { trued_rpc::b() } // trued_agent";
     let names: Vec<_> = imports(text).into_iter().map(|(_, name)| name).collect();
     assert_eq!(names, ["goal", "repair", "fleet"]);
 }

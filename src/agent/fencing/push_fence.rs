@@ -4,8 +4,8 @@
 //! or registered so that the fence cancels and awaits it.
 
 use super::{CANCEL_TIMEOUT, EpochRegistry, OwnedGuard, SlotHandle, RecordedEpochs, WriteGuard, busy, lock, reject_stale, wait_for};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -17,7 +17,7 @@ const REF_LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The reason for acquiring push access.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(in crate::agent) enum PushPurpose {
+pub(crate) enum PushPurpose {
     /// Prepare and finish a push. The epoch must be above the fence.
     Prepare,
     /// Resync or replace the replica during push recovery. The fence was set under the same epoch.
@@ -74,7 +74,7 @@ impl EpochRegistry {
     /// # Errors
     /// Returns `StaleEpoch` if the epoch is fenced or superseded, or `Busy`, `Cancelled` or
     /// `Failed`.
-    pub(in crate::agent) async fn push(
+    pub(crate) async fn push(
         self: &Arc<Self>,
         id: RepositoryId,
         epoch: i64,
@@ -101,7 +101,7 @@ impl EpochRegistry {
     /// # Errors
     /// Returns `StaleEpoch` if a higher fence is set, `Busy` if a push does not stop, or `Failed`
     /// if the fence cannot be persisted.
-    pub(in crate::agent) async fn fence(
+    pub(crate) async fn fence(
         self: &Arc<Self>,
         id: RepositoryId,
         push: i64,
@@ -124,7 +124,7 @@ impl EpochRegistry {
     ///
     /// # Errors
     /// See [`EpochRegistry::fence`]. Also returns `StaleEpoch` if a higher epoch is recorded.
-    pub(in crate::agent) async fn fence_for_recovery(
+    pub(crate) async fn fence_for_recovery(
         self: &Arc<Self>,
         id: RepositoryId,
         epoch: i64,

@@ -62,7 +62,7 @@ impl GitThrottle {
 }
 
 /// Returns the one-minute load average in thousandths.
-pub(in crate::agent) fn load_average() -> i64 {
+pub(crate) fn load_average() -> i64 {
     let text = std::fs::read_to_string("/proc/loadavg").unwrap_or_default();
     let first = text.split_whitespace().next().and_then(|number| {
         let (integer, fraction) = number.split_once('.')?;

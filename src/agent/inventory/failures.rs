@@ -4,8 +4,8 @@
 //! therefore check every object until one full check completes cleanly. After that, full checks are
 //! limited to one per hour, so that a client cannot trigger one per request by making git fail.
 
-use crate::model::Millis;
-use crate::model::id::RepositoryId;
+use trued_model::Millis;
+use trued_model::id::RepositoryId;
 use std::collections::HashMap;
 
 /// Minimum time between a clean full check and the next one for the same repository.

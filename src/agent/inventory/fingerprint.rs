@@ -16,28 +16,28 @@ const MAX_DEPTH: usize = 256;
 const MAX_LOCKS: usize = 1_000;
 
 /// Hash of a repository's file metadata.
-pub(in crate::agent) type MetadataDigest = [u8; 16];
+pub(crate) type MetadataDigest = [u8; 16];
 
 /// The result of inspecting a repository.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::agent) struct DiskSnapshot {
-    pub(in crate::agent) digest: MetadataDigest,
+pub(crate) struct DiskSnapshot {
+    pub(crate) digest: MetadataDigest,
     /// Bytes of packs and their indexes.
-    pub(in crate::agent) pack_bytes: i64,
+    pub(crate) pack_bytes: i64,
     /// Lock files that are held by git or were left behind.
-    pub(in crate::agent) locks: Vec<PathBuf>,
+    pub(crate) locks: Vec<PathBuf>,
 }
 
 impl DiskSnapshot {
     /// Placeholder for a repository that exists but is unreadable. Differs from every real
     /// snapshot.
-    pub(in crate::agent) fn unreadable() -> Self {
+    pub(crate) fn unreadable() -> Self {
         Self { digest: [0; 16], pack_bytes: 0, locks: Vec::new() }
     }
 }
 
 /// Inspects a repository. Returns `None` if it does not exist.
-pub(in crate::agent) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
+pub(crate) fn inspect(repository: &Path) -> io::Result<Option<DiskSnapshot>> {
     match std::fs::symlink_metadata(repository) {
         Ok(metadata) if metadata.is_dir() => {}
         Ok(_) => return Ok(None),
@@ -60,19 +60,19 @@ pub(in crate::agent) fn inspect(repository: &Path) -> io::Result<Option<DiskSnap
 }
 
 /// Whether an OS error concerns the file itself rather than a temporary resource shortage.
-pub(in crate::agent) fn is_permanent(error: &io::Error) -> bool {
+pub(crate) fn is_permanent(error: &io::Error) -> bool {
     Errno::from_io_error(error).is_some() && !is_transient(error)
 }
 
 /// Whether an error is a temporary resource shortage, which says nothing about the file.
-pub(in crate::agent) fn is_transient(error: &io::Error) -> bool {
+pub(crate) fn is_transient(error: &io::Error) -> bool {
     let transient = [Errno::MFILE, Errno::NFILE, Errno::NOMEM, Errno::INTR, Errno::AGAIN, Errno::TIMEDOUT];
     Errno::from_io_error(error).is_some_and(|errno| transient.contains(&errno))
 }
 
 /// Maps a missing or unreadable file to `None`. Only transient errors, which say nothing about the
 /// file, are returned as errors.
-pub(in crate::agent) fn contents_if_readable(read: io::Result<Vec<u8>>) -> io::Result<Option<Vec<u8>>> {
+pub(crate) fn contents_if_readable(read: io::Result<Vec<u8>>) -> io::Result<Option<Vec<u8>>> {
     match read {
         Ok(bytes) => Ok(Some(bytes)),
         Err(error) if is_transient(&error) => Err(error),
@@ -81,7 +81,7 @@ pub(in crate::agent) fn contents_if_readable(read: io::Result<Vec<u8>>) -> io::R
 }
 
 /// Returns the total size of a repository in bytes, ignoring files that are deleted meanwhile.
-pub(in crate::agent) fn disk_usage(repository: &Path) -> io::Result<i64> {
+pub(crate) fn disk_usage(repository: &Path) -> io::Result<i64> {
     let mut bytes = 0_i64;
     let mut pending = vec![repository.to_owned()];
     while let Some(directory) = pending.pop() {

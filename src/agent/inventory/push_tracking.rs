@@ -1,13 +1,13 @@
 //! Records the changes made by a push as expected, without hiding earlier external changes.
 
 use super::{Inventory, fingerprint};
-use crate::model::id::RepositoryId;
+use trued_model::id::RepositoryId;
 use std::io;
 
 impl Inventory {
     /// Whether the repository is known to match its expected fingerprint. Called before a push
     /// modifies it.
-    pub(in crate::agent) fn is_as_expected(&self, id: RepositoryId) -> io::Result<bool> {
+    pub(crate) fn is_as_expected(&self, id: RepositoryId) -> io::Result<bool> {
         // A second writer besides the push is a repack, whose changes are expected.
         if self.lock().activity.get(&id).is_some_and(|marks| marks.writing > 1) {
             return Ok(true);
@@ -25,7 +25,7 @@ impl Inventory {
 
     /// Records a push, even during a verification or repack. `as_expected` is whether the
     /// repository matched its fingerprint before the push.
-    pub(in crate::agent) fn record_push(&self, id: RepositoryId, as_expected: bool) -> io::Result<()> {
+    pub(crate) fn record_push(&self, id: RepositoryId, as_expected: bool) -> io::Result<()> {
         let snapshot = fingerprint::inspect(&self.layout.repository(id))?;
         let known = self.lock().entries.get(&id).copied();
         if as_expected && known.is_none_or(|entry| !entry.changed) {

@@ -11,9 +11,9 @@
 
 use super::fingerprint::{DiskSnapshot, contents_if_readable, is_permanent, is_transient, inspect, disk_usage};
 use super::{Inventory, PersistedEntry};
-use crate::agent::fencing::EpochRegistry;
-use crate::agent::root::{self, RootOwner};
-use crate::model::id::RepositoryId;
+use crate::fencing::EpochRegistry;
+use crate::root::{self, RootOwner};
+use trued_model::id::RepositoryId;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -53,11 +53,11 @@ impl InventoryScanSettings {
 
 /// Runs inventory scans.
 #[derive(Debug)]
-pub(in crate::agent) struct InventoryScanner {
-    pub(in crate::agent) inventory: Arc<Inventory>,
-    pub(in crate::agent) epochs: Arc<EpochRegistry>,
-    pub(in crate::agent) owner: RootOwner,
-    pub(in crate::agent) settings: InventoryScanSettings,
+pub(crate) struct InventoryScanner {
+    pub(crate) inventory: Arc<Inventory>,
+    pub(crate) epochs: Arc<EpochRegistry>,
+    pub(crate) owner: RootOwner,
+    pub(crate) settings: InventoryScanSettings,
 }
 
 /// State of a running scan.
@@ -73,7 +73,7 @@ struct ScanPass {
 
 impl InventoryScanner {
     /// Scans repeatedly until cancelled.
-    pub(in crate::agent) async fn run(self: Arc<Self>, cancel: CancellationToken) {
+    pub(crate) async fn run(self: Arc<Self>, cancel: CancellationToken) {
         // Continue the numbering after a panic restart: only the first scan after startup may
         // assume that no git is running.
         let mut number = self.inventory.lock().entries.values().map(|entry| entry.last_scan).max().unwrap_or(0);
@@ -365,7 +365,7 @@ fn children(directory: &Path) -> io::Result<Vec<PathBuf>> {
 /// Compares the file's modification time with the local clock. A clock that moved backwards makes
 /// no file old.
 fn is_older_than(path: &Path, age: Duration) -> bool {
-    let now = u64::try_from(crate::clock::now()).unwrap_or_default();
+    let now = u64::try_from(trued_runtime::clock::now()).unwrap_or_default();
     std::fs::symlink_metadata(path)
         .and_then(|metadata| metadata.modified())
         .is_ok_and(|at| at + age < SystemTime::UNIX_EPOCH + Duration::from_millis(now))

@@ -3,9 +3,9 @@
 use super::fingerprint::{contents_if_readable, is_permanent, inspect};
 use super::scan::{InventoryScanSettings, InventoryScanner};
 use super::*;
-use crate::agent::fencing::EpochRegistry;
-use crate::agent::root;
-use crate::agent::testing::{credentials, eventually, create_repository};
+use crate::fencing::EpochRegistry;
+use crate::root;
+use crate::testing::{credentials, eventually, create_repository};
 use rustix::io::Errno;
 use std::fs;
 use std::path::PathBuf;

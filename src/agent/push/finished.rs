@@ -5,9 +5,9 @@
 
 use super::aborted_error;
 use super::sessions::FinishTarget;
-use crate::model::id::RepositoryId;
-use crate::model::wire::RpcError;
-use crate::model::wire::push::FinishResponse;
+use trued_model::id::RepositoryId;
+use trued_model::wire::RpcError;
+use trued_model::wire::push::FinishResponse;
 use std::collections::VecDeque;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -2,10 +2,10 @@
 
 use super::PushSettings;
 use super::finished::{FinishedPush, FinishedPushes};
-use crate::agent::storage::StagedObjects;
-use crate::model::id::RepositoryId;
-use crate::model::wire::push::{FinishResponse, IngestResponse, IngestRequest};
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::storage::StagedObjects;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{FinishResponse, IngestResponse, IngestRequest};
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::HashMap;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -22,7 +22,7 @@ const PERMIT_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// All push sessions of this agent.
 #[derive(Debug)]
-pub(in crate::agent) struct PushSessions {
+pub(crate) struct PushSessions {
     settings: PushSettings,
     start: i64,
     next_id: AtomicU64,
@@ -57,14 +57,14 @@ enum SessionState {
 
 /// A commit or abort request and the channel for its result.
 #[derive(Debug)]
-pub(in crate::agent) struct PushDecision {
+pub(crate) struct PushDecision {
     pub(super) commit: bool,
     pub(super) reply: oneshot::Sender<Result<FinishResponse, RpcError>>,
 }
 
 /// The target of a finish request.
 #[derive(Debug)]
-pub(in crate::agent) enum FinishTarget {
+pub(crate) enum FinishTarget {
     /// The push is prepared and awaits a decision on this channel.
     Prepared(mpsc::Sender<PushDecision>),
     /// The push has already finished with this response.
@@ -72,9 +72,9 @@ pub(in crate::agent) enum FinishTarget {
 }
 
 impl PushSessions {
-    pub(in crate::agent) fn new(settings: PushSettings) -> Arc<Self> {
+    pub(crate) fn new(settings: PushSettings) -> Arc<Self> {
         Arc::new(Self {
-            start: crate::clock::now(),
+            start: trued_runtime::clock::now(),
             next_id: AtomicU64::new(1),
             upload_permits: Arc::new(Semaphore::new(settings.max_concurrent_uploads)),
             sessions: Mutex::default(),
@@ -89,7 +89,7 @@ impl PushSessions {
 
     /// Periodically expires old sessions and releases the pack pins of those that have waited too
     /// long.
-    pub(in crate::agent) async fn run_expiry(self: Arc<Self>, cancel: CancellationToken) {
+    pub(crate) async fn run_expiry(self: Arc<Self>, cancel: CancellationToken) {
         loop {
             tokio::select! {
                 () = cancel.cancelled() => return,
@@ -106,7 +106,7 @@ impl PushSessions {
     ///
     /// # Errors
     /// Returns `Busy` at the session limit. Finished pushes do not count.
-    pub(in crate::agent) fn begin(
+    pub(crate) fn begin(
         &self,
         id: RepositoryId,
         request: IngestRequest,
@@ -128,7 +128,7 @@ impl PushSessions {
     ///
     /// # Errors
     /// Returns `NotFound`, or `Exists` if an upload has already started.
-    pub(in crate::agent) fn receive(
+    pub(crate) fn receive(
         self: &Arc<Self>,
         id: RepositoryId,
         ingest: &str,
@@ -170,7 +170,7 @@ impl PushSessions {
     ///
     /// # Errors
     /// Returns `NotFound` if the push is unknown, or `BadRequest` if it is not ready.
-    pub(in crate::agent) fn objects(
+    pub(crate) fn objects(
         &self,
         id: RepositoryId,
         ingest: &str,
@@ -189,7 +189,7 @@ impl PushSessions {
     /// # Errors
     /// Returns `NotFound` if the push is unknown, `BadRequest` if it is not prepared under this
     /// epoch, or `Cancelled` if it ended without a decision.
-    pub(in crate::agent) fn finish(
+    pub(crate) fn finish(
         &self,
         id: RepositoryId,
         ingest: &str,
@@ -223,7 +223,7 @@ impl PushSessions {
     ///
     /// # Errors
     /// Returns `Busy` if the push is prepared. It must be finished or time out.
-    pub(in crate::agent) fn discard(&self, id: RepositoryId, ingest: &str) -> Result<(), RpcError> {
+    pub(crate) fn discard(&self, id: RepositoryId, ingest: &str) -> Result<(), RpcError> {
         let mut sessions = self.lock();
         let Ok(session) = find(&mut sessions, id, ingest) else { return Ok(()) };
         match &session.state {
@@ -285,12 +285,12 @@ fn find<'a>(
 
 /// A push whose pack is being uploaded.
 #[derive(Debug)]
-pub(in crate::agent) struct ReceivingPush {
+pub(crate) struct ReceivingPush {
     pushes: Arc<PushSessions>,
     /// The ingest ID.
-    pub(in crate::agent) ingest: String,
+    pub(crate) ingest: String,
     /// The request that announced the push.
-    pub(in crate::agent) request: Arc<IngestRequest>,
+    pub(crate) request: Arc<IngestRequest>,
     done: bool,
 }
 
@@ -299,7 +299,7 @@ impl ReceivingPush {
     ///
     /// # Errors
     /// Returns `Busy` on timeout.
-    pub(in crate::agent) async fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
+    pub(crate) async fn acquire_permit(&self) -> Result<OwnedSemaphorePermit, RpcError> {
         match tokio::time::timeout(PERMIT_TIMEOUT, Arc::clone(&self.pushes.upload_permits).acquire_owned()).await {
             Ok(Ok(permit)) => Ok(permit),
             Ok(Err(_)) | Err(_) => {
@@ -309,7 +309,7 @@ impl ReceivingPush {
     }
 
     /// Marks the upload as complete.
-    pub(in crate::agent) fn ready(mut self, ingested: StagedObjects) {
+    pub(crate) fn ready(mut self, ingested: StagedObjects) {
         self.done = true;
         self.pushes.set_state(&self.ingest, SessionState::Ready(ingested));
     }
@@ -408,7 +408,7 @@ impl Drop for PreparedSession {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::checksum::Checksum;
+    use trued_model::checksum::Checksum;
 
     const ID: RepositoryId = RepositoryId(7);
 

@@ -2,11 +2,11 @@
 
 use super::repairs::{authorize_repair, lock_exclusive};
 use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, body, query, parse_repository_id, acquire_permit};
-use crate::agent::{storage, operation};
-use crate::model::contents::{ContentsPage, EpochsResponse, StoredReplica, RemovalMarker};
-use crate::model::grant::Action;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{ReplicaIdentity, TrustedComponents, RpcError, RpcErrorCode};
+use crate::{storage, operation};
+use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica, RemovalMarker};
+use trued_model::grant::Action;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ReplicaIdentity, TrustedComponents, RpcError, RpcErrorCode};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};

@@ -1,8 +1,8 @@
 //! Deadline propagation. Expired requests are rejected before any work starts.
 
 use super::{RpcErrorResponse, PERMIT_TIMEOUT};
-use crate::model::wire::read::DEADLINE_HEADER;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::wire::read::DEADLINE_HEADER;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use axum::extract::Request;
 use axum::http::HeaderMap;
 use axum::middleware::Next;

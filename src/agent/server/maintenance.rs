@@ -3,9 +3,9 @@
 
 use super::repairs::{fence, authorize_repair, lock_concurrent, begin_verification};
 use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, body, parse_repository_id, acquire_permit};
-use crate::agent::{storage, operation};
-use crate::model::grant::Action;
-use crate::model::wire::ChecksumRequest;
+use crate::{storage, operation};
+use trued_model::grant::Action;
+use trued_model::wire::ChecksumRequest;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::HeaderMap;

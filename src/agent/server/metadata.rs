@@ -2,10 +2,10 @@
 
 use super::repairs::fence;
 use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, body, query, parse_repository_id, acquire_permit};
-use crate::agent::storage;
-use crate::model::grant::Action;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{ChecksumResponse, ChecksumRequest, InventoryPage, TrustedComponents, AgentStatus};
+use crate::storage;
+use trued_model::grant::Action;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ChecksumResponse, ChecksumRequest, InventoryPage, TrustedComponents, AgentStatus};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};

@@ -2,18 +2,18 @@
 
 use super::deadline;
 use super::{AgentState, RpcErrorResponse, query, parse_repository_id, acquire_permit, acquire_permit_within};
-use crate::agent::storage;
-use crate::agent::inventory::Inventory;
-use crate::agent::inventory::fingerprint::is_transient;
-use crate::agent::upload_pack::{self, GitReadRequest, ReadCaller, ReadOptions};
-use crate::model::Millis;
-use crate::model::grant::{Action, Grant};
-use crate::model::hidden_refs::HiddenRefs;
-use crate::model::id::RepositoryId;
-use crate::model::wire::read::{
+use crate::storage;
+use crate::inventory::Inventory;
+use crate::inventory::fingerprint::is_transient;
+use crate::upload_pack::{self, GitReadRequest, ReadCaller, ReadOptions};
+use trued_model::Millis;
+use trued_model::grant::{Action, Grant};
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_model::wire::read::{
     FILTERS_HEADER, FRAMED_HEADER, FailureReport, CloneFilter, HIDE_REFS_HEADER, ReadService,
 };
-use crate::model::wire::{Manifest, RpcError, RpcErrorCode};
+use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -50,7 +50,7 @@ pub(super) async fn pin(
     let id = parse_repository_id(&id)?;
     let verified = agent.authorize(&headers, Action::Read, Some(id))?;
     let manifest = storage::pin(&agent.store, id, (&verified.grant).into()).await?;
-    agent.authorizer.record_pin(&verified.text, manifest.until, crate::clock::now());
+    agent.authorizer.record_pin(&verified.text, manifest.until, trued_runtime::clock::now());
     Ok(Json(manifest))
 }
 
@@ -97,7 +97,7 @@ pub(super) async fn file(
         .await
         .map_err(|error| RpcErrorResponse(RpcError::new(RpcErrorCode::Failed, format!("cannot read {path}: {error}"))))?;
     let body = throttled(&agent, file_body(&agent.store.inventory, id, file.take(length)));
-    let body = renewing_pin(body, crate::clock::now, move |now| {
+    let body = renewing_pin(body, trued_runtime::clock::now, move |now| {
         if let Some(until) = storage::renew_pins(&agent.store, id, now) {
             agent.authorizer.renew_pin(&verified.text, until, now);
         }
@@ -339,10 +339,10 @@ fn git_response(kind: &'static str, body: Body) -> Response {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::git::Git;
-    use crate::agent::layout::RootLayout;
-    use crate::agent::store::ReplicaStore;
-    use crate::agent::testing::{credentials, create_repository};
+    use crate::git::Git;
+    use crate::layout::RootLayout;
+    use crate::store::ReplicaStore;
+    use crate::testing::{credentials, create_repository};
     use std::sync::atomic::{AtomicI64, Ordering};
 
     #[tokio::test]

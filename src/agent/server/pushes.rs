@@ -3,16 +3,16 @@
 
 use super::repairs::{UPLOAD_IDLE_TIMEOUT, drain_body, check_same_repository, source};
 use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, MAX_PUSH_BODY_SIZE, body, parse_repository_id, acquire_permit};
-use crate::agent::auth::VerifiedGrant;
-use crate::agent::fencing::PushPurpose;
-use crate::agent::{storage, operation, push};
-use crate::body::with_idle_timeout;
-use crate::model::grant::Action;
-use crate::model::id::RepositoryId;
-use crate::model::wire::push::{
+use crate::auth::VerifiedGrant;
+use crate::fencing::PushPurpose;
+use crate::{storage, operation, push};
+use trued_runtime::body::with_idle_timeout;
+use trued_model::grant::Action;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{
     FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest, PrepareRequest, Vote,
 };
-use crate::model::wire::{RpcError, RpcErrorCode, ResyncRequest};
+use trued_model::wire::{RpcError, RpcErrorCode, ResyncRequest};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};

@@ -3,10 +3,10 @@
 
 use super::repairs::{authorize_repair, lock_exclusive};
 use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, body, query};
-use crate::agent::storage;
-use crate::agent::operation;
-use crate::model::grant::Action;
-use crate::model::wire::{PurgeRequest, QuarantineResponse, QuarantinePage, QuarantineRequest};
+use crate::storage;
+use crate::operation;
+use trued_model::grant::Action;
+use trued_model::wire::{PurgeRequest, QuarantineResponse, QuarantinePage, QuarantineRequest};
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, State};

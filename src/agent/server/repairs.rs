@@ -2,19 +2,19 @@
 //! repository and runs in a task that outlives the request.
 
 use super::{AgentState, RpcErrorResponse, MAX_BODY_SIZE, MAX_IMPORT_BODY_SIZE, body, query, parse_repository_id, acquire_permit};
-use crate::agent::auth::VerifiedGrant;
-use crate::agent::storage;
-use crate::agent::fencing::WriteGuard;
-use crate::agent::inventory::Fingerprint;
-use crate::agent::inventory::ActivityGuard;
-use crate::agent::inventory::fingerprint::is_permanent;
-use crate::agent::operation;
-use crate::agent::store::SourceReplica;
-use crate::body::with_idle_timeout;
-use crate::model::fleet::ObjectFormat;
-use crate::model::grant::{Action, Grant};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{
+use crate::auth::VerifiedGrant;
+use crate::storage;
+use crate::fencing::WriteGuard;
+use crate::inventory::Fingerprint;
+use crate::inventory::ActivityGuard;
+use crate::inventory::fingerprint::is_permanent;
+use crate::operation;
+use crate::store::SourceReplica;
+use trued_runtime::body::with_idle_timeout;
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::{Action, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
     ChecksumRequest, ImportResponse, ImportRequest, PackResponse, RpcError, RpcErrorCode, ReplicateRequest,
     ResyncRequest, SalvageRequest,
 };
@@ -51,7 +51,7 @@ pub(super) async fn verify(
     let (verify_mark, fingerprint) = begin_verification(&agent, id).await?;
     let store = Arc::clone(&agent.store);
     // Git failed while serving this replica, and refs and pack trailers may not reveal the cause.
-    let deep = store.inventory.needs_full_check(id, crate::clock::now());
+    let deep = store.inventory.needs_full_check(id, trued_runtime::clock::now());
     Ok(operation::ndjson_stream(&agent.tasks, writer.cancel.clone(), move |work| async move {
         let _held = (verify_mark, permit, writer);
         let mut response = if deep {
@@ -98,7 +98,7 @@ pub(super) async fn salvage(
             Some(grant),
             Action::Repair,
             Some(id),
-            crate::clock::now(),
+            trued_runtime::clock::now(),
         )?)?);
     }
     fence(&agent, id, &verified.grant, Some(request.fence)).await?;

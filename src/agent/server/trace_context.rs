@@ -1,6 +1,6 @@
 //! Trace propagation for incoming requests.
 
-use crate::telemetry::traces::{self, TraceParent};
+use trued_runtime::telemetry::traces::{self, TraceParent};
 use axum::extract::Request;
 use axum::middleware::Next;
 use axum::response::Response;

@@ -6,8 +6,8 @@
 //! deleted, and a later repack recreates it.
 
 use super::{disk, packs};
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::fs;
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! File system helpers: synced writes, sizes and classification of I/O errors.
 
-use crate::agent::inventory::fingerprint::is_transient;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::inventory::fingerprint::is_transient;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::fs::{self, File};
 use std::io::{self, Write as _};
 use std::path::Path;

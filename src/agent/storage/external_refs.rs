@@ -1,9 +1,9 @@
 //! Reads the refs of an external repository for import, with the same validation as for replicas.
 
 use super::refs::RefSnapshot;
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::RpcError;
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::RpcError;
 use std::path::Path;
 
 /// HEAD and all refs of an external repository.
@@ -11,7 +11,7 @@ use std::path::Path;
 pub struct ExternalRefs {
     /// The target of HEAD.
     pub head: RefTarget,
-    /// HEAD and refs in the text format of [`wire`](crate::model::wire).
+    /// HEAD and refs in the text format of [`wire`](trued_model::wire).
     pub text: Vec<u8>,
     /// The distinct object IDs that they point to.
     pub tips: Vec<String>,

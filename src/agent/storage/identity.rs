@@ -1,8 +1,8 @@
 //! The identity file next to each replica. Unknown keys are preserved on write.
 
 use super::disk;
-use crate::agent::inventory::fingerprint::contents_if_readable;
-use crate::model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
+use crate::inventory::fingerprint::contents_if_readable;
+use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
 use serde_json::{Map, Value};
 use std::path::Path;
 
@@ -25,7 +25,7 @@ fn parse(text: &[u8]) -> Option<ReplicaIdentity> {
 }
 
 /// Reads the file. Returns `None` if it is missing or unreadable.
-pub(in crate::agent) fn read(path: &Path) -> Option<ReplicaIdentity> {
+pub(crate) fn read(path: &Path) -> Option<ReplicaIdentity> {
     parse(&std::fs::read(path).ok()?)
 }
 

@@ -5,12 +5,12 @@
 //! pin again. An unreleased pin ends early when a higher epoch shows that its holder is stale.
 
 use super::{disk, replica_dir, packs};
-use crate::agent::store::ReplicaStore;
-use crate::clock;
-use crate::model::Millis;
-use crate::model::grant::{Action, Grant};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{Manifest, RpcError, RpcErrorCode};
+use crate::store::ReplicaStore;
+use trued_runtime::clock;
+use trued_model::Millis;
+use trued_model::grant::{Action, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{Manifest, RpcError, RpcErrorCode};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::sync::atomic::{AtomicU64, Ordering};

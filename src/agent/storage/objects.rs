@@ -2,10 +2,10 @@
 
 use super::peer::PeerClient;
 use super::{disk, packs};
-use crate::agent::git::{Git, GitCommand, GitError, GitOutput};
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::git::{Git, GitCommand, GitError, GitOutput};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::ffi::OsString;
 use std::path::Path;
 use std::time::Duration;

@@ -5,8 +5,8 @@
 //! a marker is ignored; one without a marker is corruption.
 
 use super::disk;
-use crate::model::wire::RpcError;
-use crate::shutdown::failpoint;
+use trued_model::wire::RpcError;
+use trued_runtime::shutdown::failpoint;
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;

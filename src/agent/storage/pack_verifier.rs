@@ -6,10 +6,10 @@
 //! decides whether to rebuild it.
 
 use super::{disk, replica_dir, packs};
-use crate::agent::store::{BandwidthLimiter, ReplicaStore};
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::store::{BandwidthLimiter, ReplicaStore};
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use futures::future::join_all;
 use std::collections::{BTreeSet, HashMap};
 use std::io;
@@ -35,7 +35,7 @@ const MAX_COOLDOWN: Duration = Duration::from_hours(24);
 
 /// Replicas that await a check or are in their cooldown.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct CheckQueue(Mutex<QueueState>);
+pub(crate) struct CheckQueue(Mutex<QueueState>);
 
 #[derive(Debug, Default)]
 struct QueueState {
@@ -47,7 +47,7 @@ struct QueueState {
 
 impl CheckQueue {
     /// Schedules a check: immediately, or at the end of the replica's cooldown.
-    pub(in crate::agent) fn record_read(&self, id: RepositoryId) {
+    pub(crate) fn record_read(&self, id: RepositoryId) {
         let mut state = self.lock();
         let fits = state.was_read.len() < MAX_TRACKED || state.was_read.contains_key(&id);
         if fits && state.was_read.insert(id, true).is_none() {
@@ -79,7 +79,7 @@ impl CheckQueue {
 }
 
 /// Checks queued replicas until stopped, reading at most `bytes_per_second` in total.
-pub(in crate::agent) async fn run(store: Arc<ReplicaStore>, bytes_per_second: i64, stop: CancellationToken) {
+pub(crate) async fn run(store: Arc<ReplicaStore>, bytes_per_second: i64, stop: CancellationToken) {
     let budget = BandwidthLimiter::new(bytes_per_second);
     let workers = join_all((0..CONCURRENCY).map(|_| work(&store, &budget)));
     stop.run_until_cancelled(workers).await;

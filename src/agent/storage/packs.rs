@@ -5,8 +5,8 @@
 //! byte against the trailer and is used after a transfer.
 
 use super::{derived, disk, pack_moves};
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::{ManifestFile, RpcError, RpcErrorCode};
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{ManifestFile, RpcError, RpcErrorCode};
 use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{Read as _, Seek as _, SeekFrom};

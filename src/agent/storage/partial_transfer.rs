@@ -5,7 +5,7 @@
 //! git's temporary files.
 
 use super::{disk, packs};
-use crate::model::wire::RpcError;
+use trued_model::wire::RpcError;
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;

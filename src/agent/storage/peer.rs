@@ -6,12 +6,12 @@
 use super::disk;
 use super::packs;
 use super::refs::RefSnapshot;
-use crate::agent::store::{SourceReplica, ReplicaStore};
-use crate::model::fleet::ObjectFormat;
-use crate::model::grant::GRANT_HEADER;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{Manifest, ManifestFile, RpcError, RpcErrorCode};
-use crate::telemetry::traces;
+use crate::store::{SourceReplica, ReplicaStore};
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::GRANT_HEADER;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{Manifest, ManifestFile, RpcError, RpcErrorCode};
+use trued_runtime::telemetry::traces;
 use futures::StreamExt as _;
 use reqwest::{Method, Response, StatusCode};
 use std::path::Path;

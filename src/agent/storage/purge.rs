@@ -5,9 +5,9 @@
 //! can be identified and retried. Purging needs no free space and therefore works on a full disk.
 
 use super::{disk, quarantine};
-use crate::agent::store::ReplicaStore;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{PurgeResponse, PurgeRequest, PurgeTarget, RpcError, RpcErrorCode};
+use crate::store::ReplicaStore;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{PurgeResponse, PurgeRequest, PurgeTarget, RpcError, RpcErrorCode};
 
 /// Deletes the requested replica. Succeeds if it does not exist.
 pub(super) async fn purge(

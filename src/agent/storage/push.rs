@@ -22,7 +22,7 @@ pub use loose::{has_too_many_loose_refs, pack_loose_refs};
 pub use prepare::{PreparedPush, prepare};
 pub use record::interrupted_pushes;
 
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::wire::{RpcError, RpcErrorCode};
 
 fn rejected(reason: impl Into<String>) -> RpcError {
     RpcError::new(RpcErrorCode::Rejected, reason)

@@ -5,16 +5,16 @@
 //! unless the disk was full and it was about to be purged. Quarantined replicas are never served.
 
 use super::{disk, identity};
-use crate::agent::durable::{self, Durability};
-use crate::agent::layout::RootLayout;
-use crate::agent::store::ReplicaStore;
-use crate::clock;
-use crate::model::Millis;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{
+use crate::durable::{self, Durability};
+use crate::layout::RootLayout;
+use crate::store::ReplicaStore;
+use trued_runtime::clock;
+use trued_model::Millis;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
     ReplicaIdentity, QuarantineResponse, QuarantineEntry, QuarantinePage, QuarantineRequest, RpcError, RpcErrorCode,
 };
-use crate::shutdown::failpoint;
+use trued_runtime::shutdown::failpoint;
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
@@ -213,7 +213,7 @@ fn latest_entry(layout: &RootLayout, id: RepositoryId) -> Result<Option<Quaranti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::agent::testing::fill_disk_for;
+    use crate::testing::fill_disk_for;
 
     #[test]
     fn purge_skips_metadata_on_full_disk() {

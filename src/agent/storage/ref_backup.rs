@@ -6,11 +6,11 @@
 
 use super::disk;
 use super::refs::RefSnapshot;
-use crate::agent::store::ReplicaStore;
-use crate::clock;
-use crate::model::Millis;
-use crate::model::id::RepositoryId;
-use crate::model::wire::RpcError;
+use crate::store::ReplicaStore;
+use trued_runtime::clock;
+use trued_model::Millis;
+use trued_model::id::RepositoryId;
+use trued_model::wire::RpcError;
 use std::path::Path;
 
 const DAY: Millis = 24 * 60 * 60 * 1000;

@@ -3,9 +3,9 @@
 use super::disk;
 use super::objects::{self, GitContext};
 use super::refs::{RefEntry, RefSnapshot};
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs;

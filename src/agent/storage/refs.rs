@@ -5,9 +5,9 @@
 
 mod read;
 
-use crate::model::checksum::{Checksum, ChecksumKey, ChecksumBuilder, RefTarget};
-use crate::model::fleet::ObjectFormat;
-use crate::model::refname;
+use trued_model::checksum::{Checksum, ChecksumKey, ChecksumBuilder, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use trued_model::refname;
 use std::collections::{BTreeSet, HashSet};
 
 /// A ref's name and target.

@@ -1,11 +1,11 @@
 //! Stores a [`RemovalMarker`] next to a replica. Only `trued inventory import` acts on it.
 
 use super::disk;
-use crate::agent::inventory::fingerprint::contents_if_readable;
-use crate::agent::store::ReplicaStore;
-use crate::model::contents::RemovalMarker;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::inventory::fingerprint::contents_if_readable;
+use crate::store::ReplicaStore;
+use trued_model::contents::RemovalMarker;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
@@ -14,7 +14,7 @@ use std::sync::{Mutex, PoisonError};
 static WRITE_LOCK: Mutex<()> = Mutex::new(());
 
 /// Returns the marker, or `None` if it is absent or corrupt.
-pub(in crate::agent) async fn read(
+pub(crate) async fn read(
     store: &ReplicaStore,
     id: RepositoryId,
 ) -> Result<Option<RemovalMarker>, RpcError> {
@@ -23,7 +23,7 @@ pub(in crate::agent) async fn read(
 }
 
 /// Stores the marker durably, unless a newer one exists or the replica is gone.
-pub(in crate::agent) async fn write(
+pub(crate) async fn write(
     store: &ReplicaStore,
     id: RepositoryId,
     marker: RemovalMarker,

@@ -13,12 +13,12 @@ use super::objects::{GitContext, GIT_TIMEOUT, process_error, lines, exit_error};
 use super::packs::{self, ObjectListing};
 use super::refs::RefSnapshot;
 use super::{derived, disk, sanitize, is_pinned, pack_moves, replica_dir};
-use crate::agent::git::GitThrottle;
-use crate::agent::store::{ReplicaStore, OperationContext};
-use crate::clock;
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{OperationProgress, RpcError, RpcErrorCode, RepackResponse};
+use crate::git::GitThrottle;
+use crate::store::{ReplicaStore, OperationContext};
+use trued_runtime::clock;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, RepackResponse};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -145,7 +145,7 @@ impl Repacker<'_> {
     /// just now.
     async fn refresh_mtimes(&self, before: &ObjectListing) -> Result<(), RpcError> {
         let (path, files) = (self.path(), files_without_mtimes(before));
-        let now = crate::agent::system_time(clock::now());
+        let now = crate::system_time(clock::now());
         disk::blocking(move || {
             for file in files {
                 let file = path.join(file);
@@ -274,7 +274,7 @@ impl Repacker<'_> {
     }
 
     /// Waits for permission to delete replaced packs. Returns `None` after [`READER_WAIT_TIMEOUT`].
-    async fn wait_for_readers(&self) -> Result<Option<crate::agent::pins::DeletionGuard>, RpcError> {
+    async fn wait_for_readers(&self) -> Result<Option<crate::pins::DeletionGuard>, RpcError> {
         let deadline = Instant::now() + READER_WAIT_TIMEOUT;
         loop {
             if let Some(guard) = self.store.pins.delete(self.id).await

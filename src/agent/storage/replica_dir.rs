@@ -1,10 +1,10 @@
 //! Opens a replica for git, after checking its layout and restoring the standard configuration.
 
 use super::{disk, sanitize, identity};
-use crate::agent::store::ReplicaStore;
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::store::ReplicaStore;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::path::PathBuf;
 
 /// A replica that is safe to pass to git.

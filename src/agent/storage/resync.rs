@@ -9,9 +9,9 @@ use super::objects::{self, GitContext};
 use super::peer::{self, PeerClient};
 use super::refs::RefSnapshot;
 use super::{derived, disk, sanitize, identity, ref_backup, packs, quarantine, replicate};
-use crate::agent::store::{SourceReplica, ReplicaStore, OperationContext};
-use crate::model::humanize::format_count;
-use crate::model::wire::{CopyResponse, ReplicaIdentity, OperationProgress, RpcError, RpcErrorCode, ResyncRequest};
+use crate::store::{SourceReplica, ReplicaStore, OperationContext};
+use trued_model::humanize::format_count;
+use trued_model::wire::{CopyResponse, ReplicaIdentity, OperationProgress, RpcError, RpcErrorCode, ResyncRequest};
 use std::path::{Path, PathBuf};
 
 /// Makes a replica match its source.

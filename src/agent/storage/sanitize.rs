@@ -6,8 +6,8 @@
 //! detected, reported and removed.
 
 use super::{disk, pack_moves};
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::fs;
 use std::path::{Path, PathBuf};
 

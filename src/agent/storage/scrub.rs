@@ -6,12 +6,12 @@
 
 use super::objects::{GitContext, process_error, exit_error, verify_files};
 use super::{disk, replica_dir, packs, verify};
-use crate::agent::git::{GitError, GitOutput, GitThrottle};
-use crate::agent::store::{ReplicaStore, OperationContext};
-use crate::clock;
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{OperationProgress, RpcError, RpcErrorCode, VerifyResponse};
+use crate::git::{GitError, GitOutput, GitThrottle};
+use crate::store::{ReplicaStore, OperationContext};
+use trued_runtime::clock;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, VerifyResponse};
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::path::Path;

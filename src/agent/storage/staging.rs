@@ -2,10 +2,10 @@
 //! removed.
 
 use super::{disk, sanitize, identity, partial_transfer};
-use crate::agent::store::ReplicaStore;
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{ReplicaIdentity, ManifestFile, RpcError, RpcErrorCode};
+use crate::store::ReplicaStore;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ReplicaIdentity, ManifestFile, RpcError, RpcErrorCode};
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -8,9 +8,9 @@ use super::objects::{self, GitContext};
 use super::packs::{self, ObjectListing};
 use super::refs::RefSnapshot;
 use super::{derived, disk, sanitize, identity, replica_dir};
-use crate::agent::store::{ReplicaStore, OperationContext};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{OperationProgress, RpcError, RpcErrorCode, VerifyResponse};
+use crate::store::{ReplicaStore, OperationContext};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode, VerifyResponse};
 
 /// Statistics collected before the integrity checks.
 #[derive(Default)]
@@ -59,7 +59,7 @@ async fn inspect(
     id: RepositoryId,
     work: &OperationContext,
     stats: &mut ReplicaStats,
-) -> Result<(RefSnapshot, crate::model::fleet::ObjectFormat), RpcError> {
+) -> Result<(RefSnapshot, trued_model::fleet::ObjectFormat), RpcError> {
     let replica = replica_dir::open(store, id).await?;
     if let Some(what) = &replica.fix_applied {
         tracing::warn!(repository.id = id.0, what, "fixed replica configuration");

@@ -1,7 +1,7 @@
 //! Tracks the pkt-line structure of git's output, to determine how far git got before it failed.
 
 use super::packet_length;
-use crate::model::wire::read::{FailureKind, ReadService};
+use trued_model::wire::read::{FailureKind, ReadService};
 use bytes::Bytes;
 
 /// Bytes inspected of each packet: the length and the first four bytes of the payload.

@@ -5,10 +5,10 @@
 //! repair slot.
 
 use super::EXIT_TIMEOUT;
-use crate::agent::storage;
-use crate::agent::store::ReplicaStore;
-use crate::model::id::RepositoryId;
-use crate::shutdown::Shutdown;
+use crate::storage;
+use crate::store::ReplicaStore;
+use trued_model::id::RepositoryId;
+use trued_runtime::shutdown::Shutdown;
 use std::collections::HashSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -31,14 +31,14 @@ const COMMANDS: [&str; 2] = [
 
 /// The queue of read tests. Tests run one at a time.
 #[derive(Debug, Default)]
-pub(in crate::agent) struct ReadTests {
+pub(crate) struct ReadTests {
     queued: Mutex<HashSet<RepositoryId>>,
     running: tokio::sync::Mutex<()>,
 }
 
 impl ReadTests {
     /// Queues a test unless the replica is already queued or the queue is full.
-    pub(in crate::agent) fn schedule(
+    pub(crate) fn schedule(
         self: &Arc<Self>,
         store: &Arc<ReplicaStore>,
         tasks: &Shutdown,

@@ -1,8 +1,8 @@
 //! Decodes a read request, passes it to git, and validates it if git fails.
 
 use super::packet_length;
-use crate::agent::git::Git;
-use crate::body::{ByteStream, drain, with_idle_timeout};
+use crate::git::Git;
+use trued_runtime::body::{ByteStream, drain, with_idle_timeout};
 use axum::body::Body;
 use flate2::write::GzDecoder;
 use futures::StreamExt as _;

@@ -1,14 +1,14 @@
 //! Tests that verification and scrubbing continue on all fileservers when the most overdue replicas
 //! are all on one.
 
-use crate::database::on_writer;
-use crate::database::synthetic_fleet::SyntheticFleet;
-use crate::database::scratch::ScratchDatabase;
-use crate::database::tests::postgres;
-use crate::goal::session::GoalEvaluator;
-use crate::goal::builtin;
-use crate::goal::value::ParamValue;
-use crate::model::id::FileserverId;
+use trued_db::with_pool;
+use trued_db::synthetic_fleet::SyntheticFleet;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::postgres;
+use trued_goals::session::GoalEvaluator;
+use trued_goals::builtin;
+use trued_goals::value::ParamValue;
+use trued_model::id::FileserverId;
 use std::collections::BTreeSet;
 
 /// Makes all replicas due, with those on the first fileserver the most overdue.
@@ -23,7 +23,7 @@ async fn assert_fair(scratch: ScratchDatabase) {
     let fleet = SyntheticFleet { repositories: 40, fileservers: 4, racks: 4, replication_factor: 3, stale_per_million: 0, seed: 1 };
     let db = scratch.database();
     fleet.create(db, |_| {}).await.unwrap();
-    on_writer!(db, p => sqlx::query(AGED).execute(p).await.map(drop)).unwrap();
+    with_pool!(db, p => sqlx::query(AGED).execute(p).await.map(drop)).unwrap();
     let source = GoalEvaluator::new(scratch.url()).unwrap();
     let checked_goals = ["replicas-verified", "replicas-scrubbed"];
     for mut goal in builtin::builtin_goals(source.engine()).unwrap() {
@@ -39,7 +39,7 @@ async fn assert_fair(scratch: ScratchDatabase) {
         assert_eq!(rows.len(), 120, "{}: all are due", goal.name);
     }
     // Capacity that the other fileservers do not need goes to the overdue one.
-    on_writer!(db, p => sqlx::query(CAUGHT_UP).execute(p).await.map(drop)).unwrap();
+    with_pool!(db, p => sqlx::query(CAUGHT_UP).execute(p).await.map(drop)).unwrap();
     for mut goal in builtin::builtin_goals(source.engine()).unwrap() {
         if checked_goals.contains(&goal.name.as_str()) {
             goal.params.insert("most".to_owned(), ParamValue::Integer(12));

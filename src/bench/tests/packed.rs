@@ -1,13 +1,13 @@
 //! Tests that pushes alone trigger a repack, since nothing else may inspect the replicas for a
 //! week.
 
-use crate::bench::push_cost::push;
-use crate::database::synthetic_fleet::SyntheticFleet;
-use crate::database::scratch::ScratchDatabase;
-use crate::database::tests::postgres;
-use crate::goal::session::GoalEvaluator;
-use crate::goal::builtin;
-use crate::model::id::RepositoryId;
+use crate::push_cost::push;
+use trued_db::synthetic_fleet::SyntheticFleet;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::postgres;
+use trued_goals::session::GoalEvaluator;
+use trued_goals::builtin;
+use trued_model::id::RepositoryId;
 
 #[tokio::test]
 async fn repack_is_due_after_more_than_twenty_pushes() {

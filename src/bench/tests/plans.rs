@@ -6,13 +6,13 @@
 //! for full scans until the snapshot is updated with `INSTA_UPDATE=always cargo test --lib
 //! plans::`. PostgreSQL plans depend on the data, so that test creates a fleet.
 
-use crate::database::Engine;
-use crate::database::synthetic_fleet::{self, SyntheticFleet};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::tests::postgres;
-use crate::database::tests::statements::{Statement, statements};
-use crate::goal::session::GoalEvaluator;
-use crate::goal::builtin;
+use trued_db::Engine;
+use trued_db::synthetic_fleet::{self, SyntheticFleet};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::postgres;
+use trued_db::testing::statements::{Statement, statements};
+use trued_goals::session::GoalEvaluator;
+use trued_goals::builtin;
 use sqlx::{Connection as _, Executor as _, PgConnection, Row as _, SqliteConnection};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -30,7 +30,7 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
         "goal disks-balance",
         "reads a window of the fullest fileservers, which is most of a small fleet, and the highest ID",
     ),
-    ("happenings::opened", "reads a limited number of the newest findings"),
+    ("events::opened", "reads a limited number of the newest findings"),
     ("history::", "batches use a limit that the generic plan does not know"),
     ("report::backlog::by_fileserver", "counts the backlog"),
     ("report::backlog::counts", "counts the backlog"),
@@ -38,9 +38,9 @@ const FULL_SCAN_ALLOWLIST: &[(&str, &str)] = &[
     ("report::story::closed, of a fileserver", "reads newest first, up to a limit"),
     ("report::story::ended, of a fileserver", "reads newest first, up to a limit"),
     ("repositories::page_behind", "counts the replicas of each under-replicated candidate"),
-    ("stops::count", "run on demand; reads every repository of a fileserver"),
-    ("suspects::populations", "the background scan counts everything once per pass"),
-    ("suspects::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
+    ("maintenance_leases::count_affected", "run on demand; reads every repository of a fileserver"),
+    ("candidates::populations", "the background scan counts everything once per pass"),
+    ("candidates::upper_bound", "finds the end of a batch by reading a fixed number of IDs"),
 ];
 
 /// A partial index that nevertheless covers almost every row.
@@ -104,7 +104,7 @@ type Plans = BTreeMap<String, Vec<String>>;
 
 /// Compares the plans with the snapshot, or updates it.
 fn assert_snapshot(plans: &Plans) {
-    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/src/bench/tests/plans.txt");
+    let path = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/plans.txt");
     if std::env::var("INSTA_UPDATE").is_ok_and(|mode| mode == "always") {
         let mut text = String::new();
         for (name, steps) in plans {
@@ -318,7 +318,7 @@ async fn set_candidate_batch(scratch: &ScratchDatabase, connection: &mut PgConne
     let set_batch_end =
         |until: i64| sqlx::query("UPDATE counters SET value = $1 WHERE name = 'audit_until'").bind(until);
     set_batch_end(until).execute(&mut *connection).await.expect("batch is set");
-    crate::database::candidates::refresh(scratch.database()).await.expect("suspects");
+    trued_db::candidates::refresh(scratch.database()).await.expect("suspects");
     connection.execute("DELETE FROM suspect WHERE slight; ANALYZE suspect").await.expect("analyzed");
     set_batch_end(0).execute(connection).await.expect("batch is cleared");
 }
@@ -336,7 +336,7 @@ async fn scans_after_loss(
 ) -> Vec<String> {
     let lose = "UPDATE fileservers SET health = 'offline', counts = FALSE WHERE name = 'fs-1'";
     connection.execute(lose).await.expect("lost");
-    crate::database::candidates::refresh(scratch.database()).await.expect("suspects");
+    trued_db::candidates::refresh(scratch.database()).await.expect("suspects");
     connection.execute("ANALYZE suspect, fileservers").await.expect("analyzed");
     candidate_goal_steps(source, "after a loss", scans_a_large_table).await
 }

@@ -1,12 +1,12 @@
 //! Tests that a quarantined replica is kept for a week after its repository is removed, even if no
 //! other replica had to be removed first.
 
-use crate::database::on_writer;
-use crate::database::synthetic_fleet::SyntheticFleet;
-use crate::database::scratch::ScratchDatabase;
-use crate::database::tests::postgres;
-use crate::goal::session::GoalEvaluator;
-use crate::goal::builtin;
+use trued_db::with_pool;
+use trued_db::synthetic_fleet::SyntheticFleet;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::postgres;
+use trued_goals::session::GoalEvaluator;
+use trued_goals::builtin;
 
 /// The repository's other replicas were on lost fileservers, so their rows are deleted as soon as
 /// it is removed.
@@ -24,10 +24,10 @@ async fn assert_retained_for_a_week(scratch: ScratchDatabase) {
     let goals = builtin::builtin_goals(source.engine()).unwrap();
     let goal = goals.iter().find(|goal| goal.name == "quarantine-purged").unwrap();
     for text in [INSERT_TOMBSTONE, INSERT_QUARANTINED] {
-        on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+        with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
     }
     assert_eq!(source.collect(goal, 10).await.unwrap().0.len(), 0);
-    on_writer!(db, p => sqlx::query(AGE_TOMBSTONE).execute(p).await.map(drop)).unwrap();
+    with_pool!(db, p => sqlx::query(AGE_TOMBSTONE).execute(p).await.map(drop)).unwrap();
     assert_eq!(source.collect(goal, 10).await.unwrap().0.len(), 1);
     scratch.close().await;
 }

@@ -1,14 +1,14 @@
 //! Tests that batched rechecks return the same results as individual ones.
 
 use super::engines;
-use crate::database::synthetic_fleet::SyntheticFleet;
-use crate::database::tests::postgres;
-use crate::database::{on, on_writer, candidates};
-use crate::goal::session::{RecheckBatcher, GoalEvaluator};
-use crate::goal::{Goal, builtin};
-use crate::model::finding::Subject;
-use crate::model::goal::SubjectKind;
-use crate::model::id::{FileserverId, RepositoryId};
+use trued_db::synthetic_fleet::SyntheticFleet;
+use trued_db::testing::postgres;
+use trued_db::{with_pool, candidates};
+use trued_goals::session::{RecheckBatcher, GoalEvaluator};
+use trued_goals::{Goal, builtin};
+use trued_model::finding::Subject;
+use trued_model::goal::SubjectKind;
+use trued_model::id::{FileserverId, RepositoryId};
 use futures::future::join_all;
 use std::path::Path;
 use std::sync::Arc;
@@ -46,7 +46,7 @@ async fn batched_recheck_matches_evaluation_for_builtin_goals() {
         let fleet = SyntheticFleet { repositories: 12, fileservers: 6, racks: 6, replication_factor: 3, stale_per_million: 200_000, seed: 1 };
         fleet.create(db, |_| {}).await.unwrap();
         for text in FAULTS {
-            on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+            with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
         }
         candidates::refresh(db).await.unwrap();
         let (rechecks, mut unmet) = (RecheckBatcher::new(source.clone()), 0);
@@ -76,7 +76,7 @@ async fn recheck_uses_current_rows_and_given_version() {
         let goal = key_goal(&source, "SELECT name AS key FROM racks");
         assert_eq!(recheck_batch(&rechecks, &goal, &keys).await, [false; 3]);
         let add = "INSERT INTO racks (name) VALUES ('c')";
-        on_writer!(scratch.database(), p => sqlx::query(add).execute(p).await.map(drop)).unwrap();
+        with_pool!(scratch.database(), p => sqlx::query(add).execute(p).await.map(drop)).unwrap();
         assert_eq!(recheck_batch(&rechecks, &goal, &keys).await, [false, false, true]);
         let edit =
             key_goal(&source, "-- recheck: SELECT 1 WHERE :key = ' $1 ' OR :key = 'a'\nSELECT 'a' AS key");
@@ -106,7 +106,7 @@ async fn rechecks_share_one_session_and_reconnect() {
     // Retry, because the session closes as idle if the test stalls for a few seconds.
     for _ in 0..5 {
         assert_eq!(recheck_batch(&rechecks, &goal, &vec![key("a"); 100]).await, [true; 100]);
-        terminated = on!(scratch.database(), p => sqlx::query_scalar(end).fetch_one(p).await).unwrap();
+        terminated = with_pool!(scratch.database(), p => sqlx::query_scalar(end).fetch_one(p).await).unwrap();
         if terminated > 0 {
             break;
         }

@@ -1,9 +1,9 @@
 //! Tests of session reuse and row decoding for evaluations on PostgreSQL.
 
-use crate::database::on;
-use crate::database::tests::postgres;
-use crate::goal::session::GoalEvaluator;
-use crate::goal::{SqlEngine, Goal};
+use trued_db::with_pool;
+use trued_db::testing::postgres;
+use trued_goals::session::GoalEvaluator;
+use trued_goals::{SqlEngine, Goal};
 use std::path::Path;
 
 /// Builds a goal with this query, bypassing the check for forbidden functions.
@@ -35,7 +35,7 @@ async fn session_is_reset_reused_and_replaced_when_closed() {
     let end = "SELECT count(pg_terminate_backend(pid, 5000)) FROM pg_stat_activity \
                WHERE datname = current_database() AND application_name = 'trued goal' AND state = 'idle'";
     assert_eq!(
-        on!(scratch.database(), p => sqlx::query_scalar::<_, i64>(end).fetch_one(p).await).unwrap(),
+        with_pool!(scratch.database(), p => sqlx::query_scalar::<_, i64>(end).fetch_one(p).await).unwrap(),
         1
     );
     assert_ne!(eval(&source, "pg_backend_pid()").await, process);

@@ -1,11 +1,11 @@
 //! Tests that a candidate-scoped goal returns the same rows as it would for all repositories.
 
 use super::engines;
-use crate::database::synthetic_fleet::SyntheticFleet;
-use crate::database::{Database, on, on_writer, candidates};
-use crate::goal::session::GoalEvaluator;
-use crate::goal::{Goal, builtin};
-use crate::model::finding::Violation;
+use trued_db::synthetic_fleet::SyntheticFleet;
+use trued_db::{Database, with_pool, candidates};
+use trued_goals::session::GoalEvaluator;
+use trued_goals::{Goal, builtin};
+use trued_model::finding::Violation;
 use std::collections::BTreeSet;
 
 /// Faults use coprime moduli, so that each occurs both alone and combined with every other.
@@ -35,13 +35,13 @@ const FAULTS: [&str; 15] = [
 ];
 
 async fn write(db: &Database, text: &'static str) {
-    on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+    with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
 }
 
 #[allow(clippy::disallowed_types, reason = "the conditions are test constants")]
 async fn count_single_fault(db: &Database, condition: &str) -> i64 {
     let text = format!("SELECT count(*) FROM suspect WHERE slight AND {condition}");
-    on!(db, p => sqlx::query_scalar(sqlx::AssertSqlSafe(text.clone())).fetch_one(p).await).unwrap()
+    with_pool!(db, p => sqlx::query_scalar(sqlx::AssertSqlSafe(text.clone())).fetch_one(p).await).unwrap()
 }
 
 async fn violations(source: &GoalEvaluator, goals: &[Goal]) -> Vec<BTreeSet<String>> {

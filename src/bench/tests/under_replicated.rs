@@ -1,8 +1,8 @@
 //! Tests that under-replicated repositories are listed correctly whether they are dense or sparse.
 
-use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
-use crate::database::tests::postgres;
-use crate::database::{on_writer, repositories};
+use trued_db::scratch::{SyntheticBacklog, ScratchDatabase};
+use trued_db::testing::postgres;
+use trued_db::{with_pool, repositories};
 
 #[tokio::test]
 async fn paging_finds_sparse_under_replicated_repositories() {
@@ -10,7 +10,7 @@ async fn paging_finds_sparse_under_replicated_repositories() {
         let db = scratch.database();
         SyntheticBacklog { fileservers: 6, open: 90, due: 90 }.fill(db).await.unwrap();
         let satisfy_most = "UPDATE repositories SET wanted = 2 WHERE id NOT IN (10, 12, 13, 50, 90)";
-        on_writer!(db, p => sqlx::query(satisfy_most).execute(p).await.map(drop)).unwrap();
+        with_pool!(db, p => sqlx::query(satisfy_most).execute(p).await.map(drop)).unwrap();
         for (after, expected) in [("", &[10, 12][..]), ("crowd/12", &[13, 50]), ("crowd/50", &[90])] {
             let page = repositories::page(db, after, 2, true).await.unwrap();
             assert_eq!(page.iter().map(|row| row.id.0).collect::<Vec<_>>(), expected, "after {after:?}");

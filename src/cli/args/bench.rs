@@ -53,7 +53,7 @@ pub enum BenchSubcommand {
     Merge {
         /// Number of rows. The default matches one of 300 fileservers in a fleet of 38 million
         /// repositories.
-        #[arg(long, default_value_t = crate::bench::merge::ROWS, value_parser = clap::value_parser!(i64).range(0..=10_000_000), value_name = "N")]
+        #[arg(long, default_value_t = trued_bench::merge::ROWS, value_parser = clap::value_parser!(i64).range(0..=10_000_000), value_name = "N")]
         rows: i64,
         /// Database engine to use.
         #[command(flatten)]
@@ -83,7 +83,7 @@ pub enum BenchSubcommand {
         #[arg(long = "for", default_value = "20s", value_parser = validate_duration, value_name = "DURATION")]
         length: String,
         /// Concurrent attempts on each of the two workers.
-        #[arg(long, default_value_t = crate::bench::attempts::CONCURRENCY, value_parser = clap::value_parser!(u16).range(1..=256), value_name = "N")]
+        #[arg(long, default_value_t = trued_bench::attempts::CONCURRENCY, value_parser = clap::value_parser!(u16).range(1..=256), value_name = "N")]
         concurrency: u16,
         /// Redis URL for notifications. Defaults to in-process notifications.
         #[arg(long, value_name = "URL")]

@@ -29,7 +29,7 @@ pub(super) fn reject(command: &mut Command, matches: &ArgMatches) -> Result<(), 
 
 #[cfg(test)]
 mod tests {
-    use crate::cli::args::examples::parse;
+    use crate::args::examples::parse;
 
     #[test]
     fn blank_filters_and_names_are_usage_errors() {

@@ -1,8 +1,8 @@
 //! Subcommands and flags of `trued goal`.
 
 use super::{ChangeArgs, validate_duration, validate_schedule};
-use crate::clock;
-use crate::model::goal::SubjectKind;
+use trued_runtime::clock;
+use trued_model::goal::SubjectKind;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 

@@ -4,9 +4,9 @@ mod drains;
 
 pub use drains::{AcceptEmptyArgs, EvacuateArgs, LostArgs, OkToStopArgs, QuiesceArgs};
 
-use crate::config::value;
-use crate::http::repositories::MAX_REPLICATION_FACTOR;
-use crate::model::fleet::ObjectFormat;
+use trued_config::value;
+use trued_api::repositories::MAX_REPLICATION_FACTOR;
+use trued_model::fleet::ObjectFormat;
 use clap::{Args, Subcommand, ValueEnum};
 use std::path::PathBuf;
 

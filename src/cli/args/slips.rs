@@ -2,8 +2,8 @@
 //! line that can be typed.
 
 use super::Arguments;
-use crate::goal::header;
-use crate::http::health_checks::{ALL, muted};
+use trued_goals::header;
+use trued_api::health_checks::{ALL, muted};
 use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Durations and moments as people type them: what is no good is told with what was probably meant.
 
-use crate::config::value;
-use crate::goal::value::unit_of_time;
+use trued_config::value;
+use trued_goals::value::unit_of_time;
 use chrono::{DateTime, NaiveDate, NaiveDateTime, NaiveTime, TimeDelta, Utc};
 
 /// When a day begins for whoever says `tomorrow`.

@@ -1,7 +1,7 @@
 //! Arguments of `trued token` and `trued audit`.
 
 use super::{ChangeArgs, validate_duration};
-use crate::model::operator::OperatorRole;
+use trued_model::operator::OperatorRole;
 use clap::{Args, Subcommand};
 
 /// Arguments of `trued token`.

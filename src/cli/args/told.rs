@@ -2,11 +2,11 @@
 //! what was meant.
 
 use super::{Arguments, slips};
-use crate::config::value;
-use crate::goal::header::{KEYS, EXTRA_KEYS, is_valid_param_name};
-use crate::goal::diagnostic::{nearest, shell_quote};
-use crate::goal::value::unit_of_time;
-use crate::model::goal::SubjectKind;
+use trued_config::value;
+use trued_goals::header::{KEYS, EXTRA_KEYS, is_valid_param_name};
+use trued_goals::diagnostic::{nearest, shell_quote};
+use trued_goals::value::unit_of_time;
+use trued_model::goal::SubjectKind;
 use clap::CommandFactory as _;
 use clap::error::{ContextKind, ContextValue, ErrorKind};
 

@@ -2,7 +2,7 @@
 
 use super::validate_duration;
 use super::resources::ChangeArgs;
-use crate::model::finding::FindingState;
+use trued_model::finding::FindingState;
 use clap::{Args, Subcommand};
 use std::path::PathBuf;
 

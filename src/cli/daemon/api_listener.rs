@@ -1,9 +1,9 @@
 //! Binds the API listener and loads TLS certificates.
 
 use super::super::failure::CliError;
-use crate::config::{Config, ConfigLayers};
-use crate::http::listen;
-use crate::tls::ServerCertificate;
+use trued_config::{Config, ConfigLayers};
+use trued_api::listen;
+use trued_runtime::tls::ServerCertificate;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;

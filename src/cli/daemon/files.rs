@@ -4,18 +4,17 @@
 use super::super::args::GlobalArgs;
 use super::super::failure::CliError;
 use super::super::settings;
-use crate::config::{Config, ConfigLayers};
-use crate::controller::goal_sync::restore_state;
-use crate::database::Database;
-use crate::goal::Goal;
-use crate::goal::library::{GoalEntry, FallbackVersions, GoalLibrary};
-use crate::goal::session::{GoalError, RecheckBatcher, GoalEvaluator};
-use crate::goal::overrides::{self, GoalOverride};
-use crate::http;
-use crate::model::finding::Subject;
-use crate::repair::library::RepairLoadError;
-use crate::repair::{self, RepairRegistry, RepairSet};
-use crate::worker::Recheck;
+use trued_config::{Config, ConfigLayers};
+use trued_controller::goal_sync::restore_state;
+use trued_db::Database;
+use trued_goals::Goal;
+use trued_goals::library::{GoalEntry, FallbackVersions, GoalLibrary};
+use trued_goals::session::{GoalError, RecheckBatcher, GoalEvaluator};
+use trued_goals::overrides::{self, GoalOverride};
+use trued_model::finding::Subject;
+use trued_planner::library::RepairLoadError;
+use trued_planner::{RepairRegistry, RepairSet};
+use trued_worker::Recheck;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;
 use std::collections::BTreeMap;
@@ -54,8 +53,8 @@ impl DefinitionDirectories {
     /// Fails if a file is invalid.
     pub fn repairs(&self) -> anyhow::Result<RepairSet> {
         let loaded = match &self.repairs {
-            Some(directory) => repair::library::load(directory),
-            None => repair::library::shipped(),
+            Some(directory) => trued_planner::library::load(directory),
+            None => trued_planner::library::shipped(),
         };
         loaded.map_err(usage_error)
     }
@@ -67,8 +66,8 @@ impl DefinitionDirectories {
     /// Fails if the directory cannot be read.
     pub fn repairs_with_fallback(&self, saved: &BTreeMap<String, String>) -> anyhow::Result<RepairSet> {
         let repairs_with_fallback = match &self.repairs {
-            Some(directory) => repair::library::load_with_fallback(directory, saved),
-            None => repair::library::shipped(),
+            Some(directory) => trued_planner::library::load_with_fallback(directory, saved),
+            None => trued_planner::library::shipped(),
         };
         repairs_with_fallback.map_err(usage_error)
     }
@@ -95,7 +94,7 @@ pub fn repair_files(global: &GlobalArgs) -> anyhow::Result<Vec<PathBuf>> {
     let (layers, config) = settings::with_flags(global, &[])?;
     Ok(directory(&layers, &config)
         .repairs
-        .map(|path| repair::library::list_files(&path))
+        .map(|path| trued_planner::library::list_files(&path))
         .transpose()?
         .unwrap_or_default())
 }
@@ -225,7 +224,7 @@ impl GoalReloader {
                 "cannot read the active goal versions"
             );
         }
-        let overrides = http::overrides::load_overrides(&self.overrides.db, &self.overrides.configured).await;
+        let overrides = trued_api::overrides::load_overrides(&self.overrides.db, &self.overrides.configured).await;
         let overrides = overrides.unwrap_or_else(|error| {
             tracing::warn!(
                 error = &error as &dyn std::error::Error,
@@ -280,7 +279,7 @@ impl Recheck for GoalRechecker {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::scratch::ScratchDatabase;
+    use trued_db::scratch::ScratchDatabase;
     use tokio::time::sleep;
 
     fn goal(name: &str) -> String {
@@ -298,7 +297,7 @@ mod tests {
         std::fs::write(&file, goal("before")).unwrap();
         let (db, shared) = (scratch.database().clone(), SharedGoals::default());
         let overrides = OverrideSources { db: db.clone(), configured: Arc::default(), fallbacks: FallbackVersions::default() };
-        let repairs = Arc::new(repair::library::shipped().unwrap()).into();
+        let repairs = Arc::new(trued_planner::library::shipped().unwrap()).into();
         let files =
             GoalReloader::open(directory.path(), GoalEvaluator::new(scratch.url()).unwrap(), repairs, shared.clone(), overrides)
                 .await

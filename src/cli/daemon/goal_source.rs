@@ -2,10 +2,10 @@
 //! configured databases.
 
 use super::super::failure::CliError;
-use crate::config::Config;
-use crate::database::{Database, Engine, address, goals_role, repositories};
-use crate::goal::session::{RepositoryResolver, GoalError, GoalEvaluator};
-use crate::model::id::RepositoryId;
+use trued_config::Config;
+use trued_db::{Database, Engine, address, goals_role, repositories};
+use trued_goals::session::{RepositoryResolver, GoalError, GoalEvaluator};
+use trued_model::id::RepositoryId;
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use futures::future::BoxFuture;

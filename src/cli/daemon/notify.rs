@@ -3,7 +3,7 @@
 //! Does nothing without a service manager. The watchdog pings come from an ordinary task, so
 //! systemd restarts a process whose runtime has stalled.
 
-use crate::shutdown::Shutdown;
+use trued_runtime::shutdown::Shutdown;
 use sd_notify::NotifyState;
 use std::time::Duration;
 
@@ -41,7 +41,7 @@ mod tests {
     use std::process::Command;
 
     fn project_path(path: &str) -> PathBuf {
-        Path::new(env!("CARGO_MANIFEST_DIR")).join(path)
+        Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join(path)
     }
 
     /// Returns the names and contents of the packaged systemd units.

@@ -2,8 +2,8 @@
 
 use super::super::failure::format_chain;
 use super::files::DefinitionDirectories;
-use crate::database::{Database, repairs};
-use crate::repair::{RepairRegistry, RepairSet};
+use trued_db::{Database, repairs};
+use trued_planner::{RepairRegistry, RepairSet};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -112,10 +112,10 @@ impl RepairWatcher {
 mod tests {
     use super::super::files::{GoalReloader, OverrideSources, SharedGoals};
     use super::*;
-    use crate::database::scratch::ScratchDatabase;
-    use crate::goal::library::FallbackVersions;
-    use crate::goal::session::GoalEvaluator;
-    use crate::repair::library::write_shipped;
+    use trued_db::scratch::ScratchDatabase;
+    use trued_goals::library::FallbackVersions;
+    use trued_goals::session::GoalEvaluator;
+    use trued_planner::library::write_shipped;
 
     const GOAL: &str = "-- goal: probe\n-- summary: None is called so.\n-- subject: repository\n-- repair: again\n--\n\
                         SELECT id AS repository_id FROM repositories WHERE name = 'x'\n";

@@ -3,25 +3,24 @@
 use super::super::credentials;
 use super::super::failure::CliError;
 use super::api_listener::certificate;
-use crate::clock::SyncedClock;
-use crate::config::{Config, RouterConfig};
-use crate::database::fleet::FleetIdentity;
-use crate::database::{Database, fileservers};
-use crate::fleet::{AgentClient, CallError};
-use crate::http;
-use crate::model::rng::Rng;
-use crate::model::grant::{Endpoint, Credentials};
-use crate::model::wire::RpcErrorCode;
-use crate::queue::{ReconcileTrigger, Outbox};
-use crate::router::authorize::forge::ForgeAuthorizer;
-use crate::router::authorize::tokens::TokenFile;
-use crate::router::authorize::{Access, Authorizer};
-use crate::router::route_cache::RouteCache;
-use crate::router::push;
-use crate::router::{Router, RouterSettings};
-use crate::shutdown::Shutdown;
-use crate::telemetry::metrics::Metrics;
-use crate::telemetry::metrics::router::RouterMetrics;
+use trued_runtime::clock::SyncedClock;
+use trued_config::{Config, RouterConfig};
+use trued_db::fleet::FleetIdentity;
+use trued_db::{Database, fileservers};
+use trued_rpc::{AgentClient, CallError};
+use trued_model::rng::Rng;
+use trued_model::grant::{Endpoint, Credentials};
+use trued_model::wire::RpcErrorCode;
+use trued_queue::{ReconcileTrigger, Outbox};
+use trued_router::authorize::forge::ForgeAuthorizer;
+use trued_router::authorize::tokens::TokenFile;
+use trued_router::authorize::{Access, Authorizer};
+use trued_router::route_cache::RouteCache;
+use trued_router::push;
+use trued_router::{Router, RouterSettings};
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::Metrics;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use futures::future::join_all;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -193,7 +192,7 @@ fn serve_metrics(
     metrics: Metrics,
     route_cache: Arc<RouteCache>,
 ) {
-    let part = http::probes::ProbeState {
+    let part = trued_api::probes::ProbeState {
         db,
         outbox,
         shutdown_requested: shutdown.draining(),
@@ -204,7 +203,7 @@ fn serve_metrics(
         degraded_check: Some(Arc::new(move || route_cache.unavailable_reason())),
     };
     shutdown.spawn_once(async move {
-        if let Err(error) = http::probes::serve(listener, part).await {
+        if let Err(error) = trued_api::probes::serve(listener, part).await {
             tracing::warn!(error = &error as &dyn std::error::Error, "health and metrics server failed");
         }
     });

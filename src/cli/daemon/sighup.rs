@@ -6,9 +6,9 @@
 
 use super::super::args::GlobalArgs;
 use super::super::settings;
-use crate::config::ConfigLayers;
-use crate::shutdown::{Shutdown, request_reload, failpoint};
-use crate::telemetry::EVENT;
+use trued_config::ConfigLayers;
+use trued_runtime::shutdown::{Shutdown, request_reload, failpoint};
+use trued_runtime::telemetry::EVENT;
 use std::io::{IsTerminal as _, stderr, stdin, stdout};
 use std::sync::Arc;
 use tokio::signal::unix::{SignalKind, signal};

@@ -9,27 +9,26 @@ use super::files::{self, GoalRechecker, DefinitionDirectories, GoalReloader, Ove
 use super::api_listener::ApiListener;
 use super::repairs::{self, RepairWatcher};
 use super::route::{self, RouterInputs};
-use crate::clock::SyncedClock;
-use crate::config::Config;
-use crate::controller::{self, Controller, HeartbeatConfig};
-use crate::database::fleet::FleetIdentity;
-use crate::database::{Database, components};
-use crate::fleet::AgentClient;
-use crate::goal::library::FallbackVersions;
-use crate::goal::session::{RecheckBatcher, GoalEvaluator};
-use crate::goal::overrides::GoalOverride;
-use crate::http;
-use crate::model::rng::Rng;
-use crate::model::grant::Credentials;
-use crate::queue::{ReconcileTrigger, Outbox, RedisTransport, RedisSettings, AttemptNotifier};
-use crate::repair::RepairRegistry;
-use crate::router::authorize::Access;
-use crate::shutdown::{Shutdown, wait_for_reload};
-use crate::telemetry::metrics::Metrics;
-use crate::telemetry::metrics::loops::LoopMetrics;
-use crate::telemetry::metrics::router::RouterMetrics;
-use crate::webhook::WebhookDispatcher;
-use crate::worker::{self, Worker};
+use trued_runtime::clock::SyncedClock;
+use trued_config::Config;
+use trued_controller::{Controller, HeartbeatConfig};
+use trued_db::fleet::FleetIdentity;
+use trued_db::{Database, components};
+use trued_rpc::AgentClient;
+use trued_goals::library::FallbackVersions;
+use trued_goals::session::{RecheckBatcher, GoalEvaluator};
+use trued_goals::overrides::GoalOverride;
+use trued_model::rng::Rng;
+use trued_model::grant::Credentials;
+use trued_queue::{ReconcileTrigger, Outbox, RedisTransport, RedisSettings, AttemptNotifier};
+use trued_planner::RepairRegistry;
+use trued_router::authorize::Access;
+use trued_runtime::shutdown::{Shutdown, wait_for_reload};
+use trued_runtime::telemetry::metrics::Metrics;
+use trued_runtime::telemetry::metrics::loops::LoopMetrics;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+use trued_controller::webhook::WebhookDispatcher;
+use trued_worker::{Worker};
 use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -113,7 +112,7 @@ impl ProcessContext {
             files: Arc::new(tokio::sync::Mutex::new(files)),
             watcher_started: AtomicBool::new(false),
             monitor_started: AtomicBool::new(false),
-            rate: Arc::new(AtomicU32::new(controller::backpressure::FULL_RATE)),
+            rate: Arc::new(AtomicU32::new(trued_controller::backpressure::FULL_RATE)),
             sender: Mutex::new(redis.clone()),
             redis,
             notifications: AttemptNotifier::with_outbox(outbox.clone()),
@@ -142,7 +141,7 @@ impl ProcessContext {
             agents,
             notifier: self.notifications.clone(),
             trigger: self.trigger.clone(),
-            metrics: Arc::new(controller::ControllerMetrics { loops: self.loops.clone(), ..Default::default() }),
+            metrics: Arc::new(trued_controller::ControllerMetrics { loops: self.loops.clone(), ..Default::default() }),
             rate: Arc::clone(&self.rate),
             rng: Arc::clone(&self.rng),
         };
@@ -165,7 +164,7 @@ impl ProcessContext {
         dispatcher.start(shutdown).map_err(CliError::usage)?;
         shutdown.spawn_once(controller.run(shutdown.token()));
         let ApiListener { listener, certificate, .. } = inputs.api_listener;
-        shutdown.spawn_once(http::serve(listener, certificate, api, shutdown.clone()));
+        shutdown.spawn_once(trued_api::serve(listener, certificate, api, shutdown.clone()));
         start_heartbeat(&self.db, shutdown, &inputs.credentials.component.id, &self.clock);
         Ok(())
     }
@@ -178,13 +177,13 @@ impl ProcessContext {
         let lease = Duration::from_millis(u64::try_from(self.config.worker.lease).unwrap_or_default());
         let worker = Worker {
             name: credentials.component.name.clone(),
-            settings: worker::WorkerSettings {
+            settings: trued_worker::WorkerSettings {
                 concurrency: self.config.worker.concurrency,
                 lease,
                 renew_interval: lease / 3,
                 poll_interval: self.config.queue.poll_interval,
                 shutdown_grace: self.config.worker.shutdown_grace,
-                ..worker::WorkerSettings::default()
+                ..trued_worker::WorkerSettings::default()
             },
             database: self.db.clone(),
             agents: AgentClient::new(credentials)?.with_clock(&self.clock),
@@ -193,7 +192,7 @@ impl ProcessContext {
                 rechecks: RecheckBatcher::new(self.source.clone()),
                 goals: self.goals.clone(),
             }),
-            programs: worker::ProgramRunner::new(self.config.worker.exec),
+            programs: trued_worker::ProgramRunner::new(self.config.worker.exec),
             notifications: self.notifications.clone(),
             trigger: self.trigger.clone(),
             metrics: self.loops.clone(),
@@ -212,7 +211,7 @@ impl ProcessContext {
 
     /// Serves the health and metrics endpoints of a component that has no API.
     pub fn serve_metrics(&self, shutdown: &Shutdown, listener: TcpListener) {
-        let part = http::probes::ProbeState {
+        let part = trued_api::probes::ProbeState {
             db: self.db.clone(),
             outbox: self.outbox(),
             shutdown_requested: shutdown.draining(),
@@ -221,7 +220,7 @@ impl ProcessContext {
             degraded_check: None,
         };
         shutdown.spawn_once(async move {
-            if let Err(error) = http::probes::serve(listener, part).await {
+            if let Err(error) = trued_api::probes::serve(listener, part).await {
                 tracing::warn!(error = &error as &dyn std::error::Error, "health and metrics server failed");
             }
         });
@@ -265,11 +264,11 @@ impl ProcessContext {
         });
     }
 
-    fn controller_settings(&self) -> controller::ControllerSettings {
+    fn controller_settings(&self) -> trued_controller::ControllerSettings {
         let config = &self.config;
         let to_duration =
-            |time: crate::model::Millis| Duration::from_millis(u64::try_from(time).unwrap_or_default());
-        controller::ControllerSettings {
+            |time: trued_model::Millis| Duration::from_millis(u64::try_from(time).unwrap_or_default());
+        trued_controller::ControllerSettings {
             schedule: Some(config.goals.schedule.clone()),
             reload_interval: config.goals.poll_interval,
             max_concurrent_evaluations: config.goals.concurrency,
@@ -282,16 +281,16 @@ impl ProcessContext {
             heartbeat: HeartbeatConfig { online: config.heartbeat.interval, timeout: config.heartbeat.timeout, ..HeartbeatConfig::default() },
             scan_batch_size: config.background_scan.batch_size.into(),
             scan_period: config.background_scan.interval,
-            retention: controller::Retention {
+            retention: trued_controller::Retention {
                 findings: config.retention.findings,
                 attempts: config.retention.attempts,
                 routine: config.retention.maintenance,
                 evaluations: config.retention.evaluations,
                 pushes: config.retention.pushes,
                 audit_log: config.retention.audit,
-                ..controller::Retention::default()
+                ..trued_controller::Retention::default()
             },
-            backpressure: controller::backpressure::BackpressureThresholds {
+            backpressure: trued_controller::backpressure::BackpressureThresholds {
                 round_trip: config.backpressure.max_latency,
                 lag: config.backpressure.max_replication_lag,
             },
@@ -390,7 +389,7 @@ async fn heartbeat_loop(db: Database, id: String, clock: SyncedClock, process: S
 }
 
 /// Creates the Redis client, if Redis is configured.
-pub(in crate::cli) fn redis(
+pub(crate) fn redis(
     config: &Config,
     fleet: &str,
     rng: &Arc<Rng>,

@@ -3,10 +3,10 @@
 use super::super::args::{GlobalArgs, GoalSubcommand};
 use super::super::failure::CliError;
 use super::super::{daemon, settings};
-use crate::goal::file::{suggest_name, is_valid_name, stem};
-use crate::goal::library::{self, strays};
-use crate::goal::diagnostic::{did_you_mean, nearest};
-use crate::model::humanize;
+use trued_goals::file::{suggest_name, is_valid_name, stem};
+use trued_goals::library::{self, strays};
+use trued_goals::diagnostic::{did_you_mean, nearest};
+use trued_model::humanize;
 use std::path::{Path, PathBuf};
 
 /// Maximum number of goal names listed in a hint.

@@ -7,14 +7,14 @@ use super::super::args::{GlobalArgs, OutputFormat};
 use super::super::failure::{Exit, CliError};
 use super::super::{output, daemon};
 use super::{check, files};
-use crate::database::scratch;
-use crate::goal::draft::{self, Texts};
-use crate::goal::fixture::{self, Fixture, FixtureDatabase};
-use crate::goal::library::{self, strays};
-use crate::goal::session::GoalEvaluator;
-use crate::goal::diagnostic::{did_you_mean, nearest};
-use crate::goal::{SqlEngine, Goal, file, lint};
-use crate::model::goal::SubjectKind;
+use trued_db::scratch;
+use trued_goals::draft::{self, Texts};
+use trued_goals::fixture::{self, Fixture, FixtureDatabase};
+use trued_goals::library::{self, strays};
+use trued_goals::session::GoalEvaluator;
+use trued_goals::diagnostic::{did_you_mean, nearest};
+use trued_goals::{SqlEngine, Goal, file, lint};
+use trued_model::goal::SubjectKind;
 use anyhow::Context as _;
 use serde::Serialize;
 use std::collections::BTreeSet;
@@ -285,7 +285,7 @@ fn read_error_message(location: &Path, name: &str, kind: SubjectKind, error: &st
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::draft::Draft;
+    use trued_goals::draft::Draft;
 
     const MET: &str = "[[case]]\nname = \"met\"\nexpect = []\n";
 

@@ -6,8 +6,8 @@ use super::super::client::ApiClient;
 use super::super::failure::Exit;
 use super::super::output::{self, counted, format_timestamp, format_number, size};
 use super::check;
-use crate::goal::dry_run::GoalDiffRow;
-use crate::http::types::{DiffGoalRequest, GoalDiff, GoalHistory, GoalPlan};
+use trued_goals::dry_run::GoalDiffRow;
+use trued_api::types::{DiffGoalRequest, GoalDiff, GoalHistory, GoalPlan};
 use std::fmt::Write as _;
 use std::path::Path;
 
@@ -129,9 +129,9 @@ pub async fn history(global: &GlobalArgs, name: &str, limit: usize) -> anyhow::R
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::http::types::CheckGoalResponse;
-    use crate::model::finding::Subject;
-    use crate::model::id::RepositoryId;
+    use trued_api::types::CheckGoalResponse;
+    use trued_model::finding::Subject;
+    use trued_model::id::RepositoryId;
 
     #[test]
     fn diff_shows_rows_totals_and_planned_attempts() {

@@ -7,12 +7,12 @@ use super::super::command_hint::command;
 use super::super::failure::{Exit, CliError};
 use super::super::output;
 use super::{check, files, fixtures};
-use crate::goal::draft::{Draft, Texts};
-use crate::goal::header;
-use crate::goal::lint::LintWarning;
-use crate::goal::builtin::write_new;
-use crate::goal::value::Unit;
-use crate::http::types::{CheckGoalRequest, CheckGoalResponse, GoalDetails, OverrideDetails};
+use trued_goals::draft::{Draft, Texts};
+use trued_goals::header;
+use trued_goals::lint::LintWarning;
+use trued_goals::builtin::write_new;
+use trued_goals::value::Unit;
+use trued_api::types::{CheckGoalRequest, CheckGoalResponse, GoalDetails, OverrideDetails};
 use anyhow::Context as _;
 use serde::Serialize;
 use std::path::Path;
@@ -169,7 +169,7 @@ fn with_line_numbers(text: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::args::Arguments;
+    use crate::args::Arguments;
     use clap::Parser as _;
 
     #[test]

@@ -5,9 +5,9 @@ use super::super::client::ApiClient;
 use super::super::command_hint::command;
 use super::super::failure::{Exit, CliError};
 use super::super::output::{self, format_duration};
-use crate::config::value;
-use crate::http::types::{ChangeResponse, PauseGoalRequest, GoalPause, ResumeGoalRequest, SetOverridesRequest};
-use crate::model::Millis;
+use trued_config::value;
+use trued_api::types::{ChangeResponse, PauseGoalRequest, GoalPause, ResumeGoalRequest, SetOverridesRequest};
+use trued_model::Millis;
 
 /// Parses the end of a pause or mute into either a timestamp or a duration.
 ///

@@ -2,7 +2,7 @@
 //! followed, and skipped paths are reported.
 
 use super::super::failure::CliError;
-use crate::goal::diagnostic::nearest;
+use trued_goals::diagnostic::nearest;
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;

@@ -5,11 +5,11 @@ use super::super::client::ApiClient;
 use super::super::failure::{Exit, CliError};
 use super::super::remedy;
 use super::ImportOutcome;
-use crate::fleet::CallError;
-use crate::http::types::{ChangeResponse, ImportPlan, PlanImportRequest};
-use crate::model::humanize::format_count;
-use crate::model::id::RepositoryId;
-use crate::model::wire::RpcErrorCode;
+use trued_rpc::CallError;
+use trued_api::types::{ChangeResponse, ImportPlan, PlanImportRequest};
+use trued_model::humanize::format_count;
+use trued_model::id::RepositoryId;
+use trued_model::wire::RpcErrorCode;
 
 /// Fewer than a quorum of the planned fileservers created their replica.
 #[derive(Debug, thiserror::Error)]
@@ -113,7 +113,7 @@ pub fn format_missing(outcome: &ImportOutcome) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::RpcError;
+    use trued_model::wire::RpcError;
 
     #[test]
     fn distinguishes_full_disks_from_other_failures() {

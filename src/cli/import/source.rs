@@ -2,11 +2,11 @@
 //! it.
 
 use super::super::failure::{Exit, CliError};
-use crate::agent::storage::{self, ExternalRefs};
-use crate::agent::git::{Git, RunningGit};
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::ObjectFormat;
-use crate::model::push::INITIAL_HEAD;
+use trued_agent::storage::{self, ExternalRefs};
+use trued_agent::git::{Git, RunningGit};
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::push::INITIAL_HEAD;
 use anyhow::Context as _;
 use std::ffi::OsString;
 use std::fs;
@@ -46,7 +46,7 @@ pub struct RefSnapshot {
     pub format: ObjectFormat,
     /// Target of HEAD.
     pub head: RefTarget,
-    /// HEAD and refs in the text form of [`wire`](crate::model::wire).
+    /// HEAD and refs in the text form of [`wire`](trued_model::wire).
     pub text: Vec<u8>,
     /// Distinct object IDs that the refs point to.
     pub tips: Vec<String>,

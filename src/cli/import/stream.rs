@@ -2,9 +2,9 @@
 
 use super::progress::ImportProgress;
 use super::source::{RefSnapshot, ImportSource};
-use crate::fleet::{CallError, Importer};
-use crate::http::types::{ImportTarget, ImportPlan};
-use crate::model::wire::RpcErrorCode;
+use trued_rpc::{CallError, Importer};
+use trued_api::types::{ImportTarget, ImportPlan};
+use trued_model::wire::RpcErrorCode;
 use axum::body::Body;
 use bytes::Bytes;
 use futures::StreamExt as _;

@@ -3,15 +3,15 @@
 use super::reconcile::{RestoreDecision, decide};
 use super::walk::{self, DiskCursor, ScanTarget};
 use super::{InventoryArgs, InventoryContext};
-use crate::cli::args::GlobalArgs;
-use crate::cli::failure::{Exit, CliError};
-use crate::cli::{credentials, output};
-use crate::database::audit::{self, AuditEvent as Audited};
-use crate::database::fleet::FleetIdentity;
-use crate::database::rebuild::{self, RestoredRepository};
-use crate::database::{fileservers, fleet, components, repositories};
-use crate::model::grant::{Endpoint, Component, Role};
-use crate::model::id::RepositoryId;
+use crate::args::GlobalArgs;
+use crate::failure::{Exit, CliError};
+use crate::{credentials, output};
+use trued_db::audit::{self, AuditEvent as Audited};
+use trued_db::fleet::FleetIdentity;
+use trued_db::rebuild::{self, RestoredRepository};
+use trued_db::{fileservers, fleet, components, repositories};
+use trued_model::grant::{Endpoint, Component, Role};
+use trued_model::id::RepositoryId;
 use serde::Serialize;
 use std::path::Path;
 

@@ -4,11 +4,11 @@
 //! checksum at that version is authoritative. On a tie no checksum is authoritative, so nothing is
 //! overwritten until an operator chooses.
 
-use crate::database::rebuild::{RestoredRepository, RestoredReplica};
-use crate::model::checksum::Checksum;
-use crate::model::contents::StoredReplica;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::ReplicaIdentity;
+use trued_db::rebuild::{RestoredRepository, RestoredReplica};
+use trued_model::checksum::Checksum;
+use trued_model::contents::StoredReplica;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::ReplicaIdentity;
 use std::collections::BTreeMap;
 
 /// One replica: fileserver ID, fileserver name and on-disk state.
@@ -154,8 +154,8 @@ fn rank_by_frequency<T: Ord + Clone>(values: impl Iterator<Item = T>) -> Vec<T> 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::contents::{EpochsResponse, RemovalMarker};
-    use crate::model::fleet::ObjectFormat;
+    use trued_model::contents::{EpochsResponse, RemovalMarker};
+    use trued_model::fleet::ObjectFormat;
 
     const ID: RepositoryId = RepositoryId(9);
 

@@ -2,13 +2,13 @@
 
 use super::walk::DiskCursor;
 use super::{InventoryArgs, InventoryContext};
-use crate::cli::args::GlobalArgs;
-use crate::cli::failure::Exit;
-use crate::cli::output::{self, counted};
-use crate::database::{inventory, repositories};
-use crate::model::contents::StoredReplica;
-use crate::model::fleet::{Replica, ReplicaState, Repository};
-use crate::model::id::{FileserverId, RepositoryId};
+use crate::args::GlobalArgs;
+use crate::failure::Exit;
+use crate::output::{self, counted};
+use trued_db::{inventory, repositories};
+use trued_model::contents::StoredReplica;
+use trued_model::fleet::{Replica, ReplicaState, Repository};
+use trued_model::id::{FileserverId, RepositoryId};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -220,10 +220,10 @@ fn render(report: &InventoryVerifyReport) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::checksum::Checksum;
-    use crate::model::contents::EpochsResponse;
-    use crate::model::wire::ReplicaIdentity;
-    use crate::repair::testing::{authoritative_checksum, repository};
+    use trued_model::checksum::Checksum;
+    use trued_model::contents::EpochsResponse;
+    use trued_model::wire::ReplicaIdentity;
+    use trued_planner::testing::{authoritative_checksum, repository};
 
     fn on_disk(version: i64, checksum: Option<Checksum>) -> StoredReplica {
         let row = repository(1, &[1]).repository;

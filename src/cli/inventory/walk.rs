@@ -2,10 +2,10 @@
 //! memory.
 
 use super::super::failure::{Exit, CliError};
-use crate::fleet::{AgentClient, CallError};
-use crate::model::contents::StoredReplica;
-use crate::model::grant::Endpoint;
-use crate::model::id::{FileserverId, RepositoryId};
+use trued_rpc::{AgentClient, CallError};
+use trued_model::contents::StoredReplica;
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RepositoryId};
 use futures::future::join_all;
 use std::collections::VecDeque;
 use std::time::Duration;
@@ -102,13 +102,13 @@ async fn fetch_page(
     agents: &AgentClient,
     endpoint: &Endpoint,
     after: RepositoryId,
-) -> anyhow::Result<crate::model::contents::ContentsPage> {
+) -> anyhow::Result<trued_model::contents::ContentsPage> {
     let mut retries = 0;
     loop {
         match agents.contents(endpoint, after, PAGE_SIZE).await {
             Ok(page) => return Ok(page),
             Err(CallError::Rejected(rpc_error))
-                if rpc_error.code == crate::model::wire::RpcErrorCode::Busy && retries < MAX_BUSY_RETRIES =>
+                if rpc_error.code == trued_model::wire::RpcErrorCode::Busy && retries < MAX_BUSY_RETRIES =>
             {
                 retries += 1;
                 tokio::time::sleep(Duration::from_secs(1)).await;

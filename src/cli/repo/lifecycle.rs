@@ -1,16 +1,16 @@
 //! `trued repo remove`, `undelete`, `rename` and `adopt`.
 
-use crate::cli::args::{ChangeArgs, GlobalArgs};
-use crate::cli::client::ApiClient;
-use crate::cli::confirm::confirm_by_name;
-use crate::cli::failure::{Exit, CliError};
-use crate::cli::output::{self, counted, format_timestamp, format_optional_timestamp, size};
-use crate::clock;
-use crate::http::types::{
+use crate::args::{ChangeArgs, GlobalArgs};
+use crate::client::ApiClient;
+use crate::confirm::confirm_by_name;
+use crate::failure::{Exit, CliError};
+use crate::output::{self, counted, format_timestamp, format_optional_timestamp, size};
+use trued_runtime::clock;
+use trued_api::types::{
     AdoptReplicaRequest, ChangeResponse, QuarantinedReplicaDetails, RemoveRepositoryRequest, RenameRepositoryRequest, RepositorySummary, RepositoryDetails,
     UndeleteRepositoryRequest,
 };
-use crate::model::Millis;
+use trued_model::Millis;
 use std::io::Write as _;
 
 pub(super) async fn remove(global: &GlobalArgs, name: &str, yes: bool, change: ChangeArgs) -> anyhow::Result<Exit> {

@@ -1,13 +1,13 @@
 //! `trued repo scrub`: requests a scrub and optionally waits for the results.
 
-use crate::cli::args::{ChangeArgs, GlobalArgs};
-use crate::cli::client::ApiClient;
-use crate::cli::failure::{Exit, CliError};
-use crate::cli::{drain, output};
-use crate::http::types::{ChangeResponse, ReplicaDetails, RepositoryDetails, ScrubRequest, SubjectReport};
-use crate::model::Millis;
-use crate::model::humanize::format_count;
-use crate::model::fleet::ReplicaState;
+use crate::args::{ChangeArgs, GlobalArgs};
+use crate::client::ApiClient;
+use crate::failure::{Exit, CliError};
+use crate::{drain, output};
+use trued_api::types::{ChangeResponse, ReplicaDetails, RepositoryDetails, ScrubRequest, SubjectReport};
+use trued_model::Millis;
+use trued_model::humanize::format_count;
+use trued_model::fleet::ReplicaState;
 use std::time::Duration;
 use tokio::time::Instant;
 

@@ -7,8 +7,8 @@
 use super::super::failure::{Exit, CliError};
 use super::super::daemon::wiring;
 use super::super::{credentials, migrate};
-use crate::config::Config;
-use crate::model::rng::Rng;
+use trued_config::Config;
+use trued_model::rng::Rng;
 use std::sync::Arc;
 
 /// Placeholder fleet ID for Redis key names, so that no fleet reads the test key.

@@ -8,12 +8,12 @@ use super::super::args::GlobalArgs;
 use super::super::failure::CliError;
 use super::super::goal::files;
 use super::setting;
-use crate::config::Config;
-use crate::database::address;
-use crate::goal::Goal;
-use crate::goal::file::stem;
-use crate::goal::session::GoalEvaluator;
-use crate::goal::overrides::{invalid_override_errors, unknown_goal_errors};
+use trued_config::Config;
+use trued_db::address;
+use trued_goals::Goal;
+use trued_goals::file::stem;
+use trued_goals::session::GoalEvaluator;
+use trued_goals::overrides::{invalid_override_errors, unknown_goal_errors};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 
@@ -80,7 +80,7 @@ fn parse_goals(files: &[PathBuf], source: &GoalEvaluator) -> BTreeMap<String, Go
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::goal::overrides::GoalOverride;
+    use trued_goals::overrides::GoalOverride;
 
     #[test]
     fn invalid_override_reports_line_and_allowed_values() {

@@ -2,11 +2,11 @@
 
 use super::super::output::{format_duration, format_estimate, counted, truncate, wrap_text};
 use super::WIDTH;
-use crate::http::types::{DrainSummary, FileserverSummary, ComponentStatus, FleetStatus};
-use crate::model::Millis;
-use crate::model::humanize::format_list;
-use crate::model::fleet::Health;
-use crate::model::grant::Role;
+use trued_api::types::{DrainSummary, FileserverSummary, ComponentStatus, FleetStatus};
+use trued_model::Millis;
+use trued_model::humanize::format_list;
+use trued_model::fleet::Health;
+use trued_model::grant::Role;
 use std::fmt::Write as _;
 
 /// Maximum number of unreachable components listed by name.

@@ -1,9 +1,9 @@
 //! Tests for the output, layout and exit code of `trued status`.
 
 use super::*;
-use crate::http::types::{BacklogSummary, FileserverSummary, HealthReport, ComponentStatus, GoalPause};
-use crate::model::fleet::{Health, Intent};
-use crate::model::grant::Role;
+use trued_api::types::{BacklogSummary, FileserverSummary, HealthReport, ComponentStatus, GoalPause};
+use trued_model::fleet::{Health, Intent};
+use trued_model::grant::Role;
 
 fn render(status: &FleetStatus, now: Millis) -> String {
     super::render(status, now, false, &|arguments| format!("trued {arguments}"))

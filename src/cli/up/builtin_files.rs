@@ -4,8 +4,8 @@
 //! current version, so that upgrades deliver fixes. An edited file is kept and reported once.
 
 use super::directory::write_atomically;
-use crate::goal::builtin::{FILES, FIXTURES};
-use crate::repair::library::SHIPPED;
+use trued_goals::builtin::{FILES, FIXTURES};
+use trued_planner::library::SHIPPED;
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -105,8 +105,8 @@ mod tests {
     fn tracked_files_match_files_written_at_startup() {
         let directory = tempfile::tempdir().unwrap();
         let data = directory.path();
-        crate::goal::builtin::write_builtin(&data.join("goals")).unwrap();
-        crate::repair::library::write_shipped(&data.join("repairs")).unwrap();
+        trued_goals::builtin::write_builtin(&data.join("goals")).unwrap();
+        trued_planner::library::write_shipped(&data.join("repairs")).unwrap();
         assert!(upgrade(data, goals().chain(repairs())).unwrap().is_empty());
     }
 }

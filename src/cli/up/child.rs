@@ -4,10 +4,10 @@
 //! process group, so Ctrl-C reaches only the parent, which then stops the children in order.
 
 use super::fleet::LocalFileserver;
-use crate::config::ConfigLayers;
-use crate::config::keys::KEYS;
-use crate::shutdown::Shutdown;
-use crate::telemetry::EVENT;
+use trued_config::ConfigLayers;
+use trued_config::keys::KEYS;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::EVENT;
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::path::PathBuf;

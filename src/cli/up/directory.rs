@@ -13,8 +13,8 @@
 
 use super::super::client::UpFile;
 use super::super::failure::{Exit, CliError};
-use crate::agent::lock_exclusive;
-use crate::model::humanize::format_size;
+use trued_agent::lock_exclusive;
+use trued_model::humanize::format_size;
 use anyhow::Context as _;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io;

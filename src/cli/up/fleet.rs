@@ -2,9 +2,9 @@
 
 use super::super::credentials;
 use super::directory::{DataDirectory, write_atomically};
-use crate::database::fleet::FleetIdentity;
-use crate::database::{Database, fileservers, components};
-use crate::model::grant::{Credentials, Component, Role};
+use trued_db::fleet::FleetIdentity;
+use trued_db::{Database, fileservers, components};
+use trued_model::grant::{Credentials, Component, Role};
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, TcpListener};

@@ -1,9 +1,8 @@
 //! Listener and anonymous access for the router of `trued up`.
 
-use crate::cli::daemon::route;
-use crate::config::{Config, ConfigLayers};
-use crate::http;
-use crate::router::authorize::Access;
+use crate::daemon::route;
+use trued_config::{Config, ConfigLayers};
+use trued_router::authorize::Access;
 use std::net::SocketAddr;
 use tokio::net::TcpListener;
 
@@ -20,7 +19,7 @@ impl RouterListener {
         let bound = if layers.is_default("router.listen") {
             None
         } else {
-            Some(http::bind_anywhere(config.router.listen, &listen_source).await?)
+            Some(trued_api::bind_anywhere(config.router.listen, &listen_source).await?)
         };
         Ok(Self { bound, listen_source })
     }
@@ -32,7 +31,7 @@ impl RouterListener {
     pub(super) async fn open(self, saved_port: u16) -> anyhow::Result<TcpListener> {
         match self.bound {
             Some(bound) => Ok(bound),
-            None => Ok(http::bind_anywhere(SocketAddr::from(([127, 0, 0, 1], saved_port)), &self.listen_source).await?),
+            None => Ok(trued_api::bind_anywhere(SocketAddr::from(([127, 0, 0, 1], saved_port)), &self.listen_source).await?),
         }
     }
 }

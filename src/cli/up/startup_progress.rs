@@ -5,9 +5,9 @@
 
 use super::super::failure::format_chain;
 use super::fleet::LocalFileserver;
-use crate::database::{Database, components};
-use crate::model::Millis;
-use crate::model::fleet::{Fileserver, Health};
+use trued_db::{Database, components};
+use trued_model::Millis;
+use trued_model::fleet::{Fileserver, Health};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -125,7 +125,7 @@ pub fn describe_pending(offline: &[&str], write_error: Option<&str>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::repair::testing::fileserver;
+    use trued_planner::testing::fileserver;
 
     #[test]
     fn describes_pending_conditions() {

@@ -1,6 +1,6 @@
 //! The definition of a configuration key.
 
-use crate::config::value::ValueKind;
+use crate::value::ValueKind;
 
 /// A configuration key.
 #[derive(Debug, Clone, Copy)]

@@ -1,7 +1,7 @@
 //! Compares two loads of the configuration.
 
 use super::{ConfigLayers, ConfigOrigin};
-use crate::config::keys::KEYS;
+use crate::keys::KEYS;
 use std::collections::{BTreeMap, BTreeSet};
 
 impl ConfigLayers {

@@ -1,8 +1,8 @@
 //! Parses the `[webhooks.NAME]` sections.
 
 use super::{ConfigError, ConfigLayers, ConfigOrigin, line_of, value_error};
-use crate::config::value::ValueKind;
-use crate::model::event::FleetEventKind;
+use crate::value::ValueKind;
+use trued_model::event::FleetEventKind;
 use std::path::{Path, PathBuf};
 use toml::de::DeValue;
 

@@ -1,8 +1,8 @@
 //! API settings.
 
 use super::ConfigReader;
-use crate::config::layers::ConfigError;
-use crate::config::value;
+use crate::layers::ConfigError;
+use crate::value;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;

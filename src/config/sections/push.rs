@@ -1,8 +1,8 @@
 //! Push limits and the pre-receive hook.
 
 use super::ConfigReader;
-use crate::config::layers::ConfigError;
-use crate::config::value;
+use crate::layers::ConfigError;
+use crate::value;
 use std::time::Duration;
 
 /// The `push.*` keys.

@@ -1,10 +1,10 @@
 //! Router settings.
 
 use super::ConfigReader;
-use crate::config::layers::ConfigError;
-use crate::config::value;
-use crate::model::hidden_refs::HiddenRefs;
-use crate::model::wire::read::CloneFilter;
+use crate::layers::ConfigError;
+use crate::value;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::wire::read::CloneFilter;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::Duration;

@@ -1,6 +1,6 @@
 use super::super::keys::KEYS;
 use super::*;
-use crate::model::attempt::Step;
+use trued_model::attempt::Step;
 use std::path::Path;
 
 const MISSING_FILE: &str = "/nonexistent/trued.toml";
@@ -20,7 +20,7 @@ fn load_error(text: &str) -> String {
 
 #[test]
 fn reference_file_lists_every_key_with_its_default() {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("config/trued.toml");
+    let path = Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../..")).join("config/trued.toml");
     let layers = ConfigLayers::load(Path::new(MISSING_FILE), Some(&path), std::iter::empty()).unwrap();
     for key in KEYS {
         assert!(!layers.is_default(key.name), "config/trued.toml lacks {}", key.name);

@@ -3,11 +3,11 @@
 //! have returned.
 
 use super::is_past_grace_period;
-use crate::model::attempt::Step;
-use crate::model::circuit_breaker::{self, PARTITIONED, CircuitBreaker, OFFLINE, START};
-use crate::model::finding::{Finding, PriorityClass};
-use crate::model::fleet::{Fileserver, Health, ReplicaState};
-use crate::repair::view::FleetView;
+use trued_model::attempt::Step;
+use trued_model::circuit_breaker::{self, PARTITIONED, CircuitBreaker, OFFLINE, START};
+use trued_model::finding::{Finding, PriorityClass};
+use trued_model::fleet::{Fileserver, Health, ReplicaState};
+use trued_planner::view::FleetView;
 
 /// Returns the name of the breaker that blocks `finding`, if any. `step` is the step of its repair.
 #[must_use]

@@ -1,12 +1,12 @@
 //! Tests of which failure patterns trip a circuit breaker and which findings it blocks.
 
 use super::*;
-use crate::controller::testing::fileserver;
-use crate::model::attempt::Step;
-use crate::model::finding::{Finding, PriorityClass};
-use crate::model::id::RackId;
-use crate::repair::testing::{repository, under_replicated};
-use crate::repair::view::FleetView;
+use crate::testing::fileserver;
+use trued_model::attempt::Step;
+use trued_model::finding::{Finding, PriorityClass};
+use trued_model::id::RackId;
+use trued_planner::testing::{repository, under_replicated};
+use trued_planner::view::FleetView;
 
 fn ids(range: std::ops::RangeInclusive<i64>) -> BTreeSet<FileserverId> {
     range.map(FileserverId).collect()

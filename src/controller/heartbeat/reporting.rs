@@ -1,15 +1,15 @@
 //! Reports heartbeat results to the circuit breakers, the log and the event stream.
 
 use super::MonitoredFileserver;
-use crate::controller::ControllerContext;
-use crate::controller::detector::HeartbeatOutcome;
-use crate::controller::inventory::InventorySummary;
-use crate::database::fileservers::HealthAssessment;
-use crate::fleet::CallError;
-use crate::model::Millis;
-use crate::model::fleet::{Fileserver, Health};
-use crate::model::id::FileserverId;
-use crate::model::wire::AgentStatus;
+use crate::ControllerContext;
+use crate::detector::HeartbeatOutcome;
+use crate::inventory::InventorySummary;
+use trued_db::fileservers::HealthAssessment;
+use trued_rpc::CallError;
+use trued_model::Millis;
+use trued_model::fleet::{Fileserver, Health};
+use trued_model::id::FileserverId;
+use trued_model::wire::AgentStatus;
 
 /// Records a heartbeat outcome for the circuit breakers. An agent that reports a problem still
 /// counts as reachable.

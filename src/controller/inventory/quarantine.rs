@@ -2,10 +2,10 @@
 //! removals whose outcome was never written.
 
 use super::CompareError;
-use crate::database::{Database, quarantine};
-use crate::fleet::AgentClient;
-use crate::model::grant::Endpoint;
-use crate::model::id::FileserverId;
+use trued_db::{Database, quarantine};
+use trued_rpc::AgentClient;
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
 
 /// Entries per page.
 const PAGE_SIZE: usize = 5_000;
@@ -14,7 +14,7 @@ const PAGE_SIZE: usize = 5_000;
 ///
 /// # Errors
 /// Fails if the agent or the database fails midway. Entries already written remain valid.
-pub(in crate::controller) async fn sync(
+pub(crate) async fn sync(
     db: &Database,
     agents: &AgentClient,
     id: FileserverId,

@@ -1,8 +1,8 @@
 //! Pure comparison of agent entries with database records for one range of repositories.
 
-use crate::database::inventory::InventoryDiff;
-use crate::model::id::RepositoryId;
-use crate::model::wire::InventoryEntry;
+use trued_db::inventory::InventoryDiff;
+use trued_model::id::RepositoryId;
+use trued_model::wire::InventoryEntry;
 use std::collections::BTreeSet;
 
 /// Inputs for comparing a range of repositories on one fileserver.

@@ -1,10 +1,10 @@
 //! Tests that the background scan detects drift, corrects counters, and does not delay goals.
 
 use super::{MISSING_REPLICAS_GOAL, ControllerSettings, fast_settings, setup, goal_state};
-use crate::database::Engine;
-use crate::database::scratch::ScratchDatabase;
-use crate::database::transaction::{Tx, within};
-use crate::model::goal::GoalState;
+use trued_db::Engine;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::testing::OpenTransaction;
+use trued_model::goal::GoalState;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -59,12 +59,11 @@ async fn population_count_does_not_block_goals(scratch) {
     fixture.repository("a/b", 3, 3).await;
     fixture.execute("UPDATE counters SET value = 9 WHERE name = 'replicas'").await;
     // Hold a lock to simulate the slow recount of a large fleet.
-    let mut slow = Tx::begin(fixture.db()).await.unwrap();
     let lock = "SELECT 1 FROM counters WHERE name = 'replicas' FOR UPDATE";
-    within!(&mut slow, c => sqlx::query(lock).execute(c).await.map(drop)).unwrap();
+    let slow = OpenTransaction::begin(fixture.db(), lock).await;
     let stop = fixture.run(ControllerSettings { scan_period: Duration::from_hours(1), ..fast_settings() }).await;
     fixture.wait_until("judged", async |fixture| goal_state(fixture, "names-are-short").await == Some(GoalState::Unmet)).await;
-    slow.commit().await.unwrap();
+    slow.commit().await;
     let counted = "SELECT value FROM counters WHERE name = 'replicas'";
     fixture.wait_until("mended", async |fixture| fixture.query_i64(counted).await == 3).await;
     stop.cancel();

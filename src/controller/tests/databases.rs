@@ -1,10 +1,10 @@
 //! Tests of goals that query an external database, here a forge's, which goes down and recovers.
 
 use super::{ALWAYS_MET_GOAL, ControllerFixture, fast_settings, setup};
-use crate::config::{Config, ConfigLayers};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{goals, on_writer};
-use crate::model::goal::{GoalState, GoalStatus};
+use trued_config::{Config, ConfigLayers};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{goals, with_pool};
+use trued_model::goal::{GoalState, GoalStatus};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{Connection as _, PgConnection};
 use std::path::Path;
@@ -24,7 +24,7 @@ SELECT name AS key FROM projects
 async fn forge(fleet: &ScratchDatabase) -> ScratchDatabase {
     let forge = fleet.sibling().await.unwrap();
     let create = "CREATE TABLE projects AS SELECT CAST('a' AS TEXT) AS name";
-    on_writer!(forge.database(), p => sqlx::query(create).execute(p).await.map(drop)).unwrap();
+    with_pool!(forge.database(), p => sqlx::query(create).execute(p).await.map(drop)).unwrap();
     forge
 }
 

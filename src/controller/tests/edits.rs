@@ -2,9 +2,9 @@
 //! and removal.
 
 use super::{ALWAYS_MET_GOAL, ControllerSettings, ControllerFixture, fast_settings, setup, goal_state};
-use crate::database::goals;
-use crate::database::scratch::ScratchDatabase;
-use crate::model::goal::{GoalState, GoalStatus};
+use trued_db::goals;
+use trued_db::scratch::ScratchDatabase;
+use trued_model::goal::{GoalState, GoalStatus};
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 

@@ -2,11 +2,11 @@
 //! backlog throughput.
 
 use super::{MISSING_REPLICAS_GOAL, ControllerFixture, fast_settings, setup};
-use crate::database::scratch::{SyntheticBacklog, ScratchDatabase};
-use crate::database::{Database, attempts, limits, repositories};
-use crate::model::attempt::{AttemptEvent, AttemptOutcome, Step};
-use crate::model::id::RepositoryId;
-use crate::repair::{RepairSet, library};
+use trued_db::scratch::{SyntheticBacklog, ScratchDatabase};
+use trued_db::{Database, attempts, limits, repositories};
+use trued_model::attempt::{AttemptEvent, AttemptOutcome, Step};
+use trued_model::id::RepositoryId;
+use trued_planner::{RepairSet, library};
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -92,14 +92,14 @@ async fn worker(db: Database, poisoned: RepositoryId, log: AttemptLog) {
             let locked = locked(&db, id).await;
             log.lock().unwrap().push((id, attempt.number, locked));
             if id != poisoned {
-                let repaired = crate::database::replicas::ReplicaMeasurement {
+                let repaired = trued_db::replicas::ReplicaMeasurement {
                     fileserver_id: attempt.plan.destination_id.unwrap(),
-                    checksum: Some(crate::model::checksum::Checksum { key: 1, sum: [1; 32] }),
+                    checksum: Some(trued_model::checksum::Checksum { key: 1, sum: [1; 32] }),
                     bytes: None,
                     pack_stats: None,
                     verified_generation: None,
                 };
-                crate::database::replicas::record(&db, id, 1, attempt.epoch, &[repaired]).await.unwrap();
+                trued_db::replicas::record(&db, id, 1, attempt.epoch, &[repaired]).await.unwrap();
             }
             let done =
                 AttemptOutcome { event: AttemptEvent::Succeed, message: "mended".into(), bytes: 0, blame: None };
@@ -145,7 +145,7 @@ async fn recurring_corruption_escalates_without_blocking_others(scratch) {
     assert_eq!(numbers, expected, "five attempts without the write lock, then with it");
     assert!(!locked(fixture.db(), poisoned).await, "the write lock was released");
     assert!(log.lock().unwrap().iter().all(|(id, _, locked)| *id == poisoned || !locked));
-    let detail = crate::database::report::activity::finding(
+    let detail = trued_db::report::activity::finding(
         fixture.db(),
         fixture.query_i64("SELECT id FROM findings").await,
     )
@@ -154,7 +154,7 @@ async fn recurring_corruption_escalates_without_blocking_others(scratch) {
     .unwrap();
     let open = detail.open.unwrap();
     assert_eq!(open.wait_reason.as_deref(), Some("stuck: 8 attempts succeeded, and the goal still returns it"));
-    let history = crate::database::report::activity::attempts_of(fixture.db(), open.id, 100).await.unwrap();
+    let history = trued_db::report::activity::attempts_of(fixture.db(), open.id, 100).await.unwrap();
     assert_eq!(history.len(), 8, "all attempts are in the history");
     // A new fault is repaired while the first finding is stuck.
     fixture.execute("UPDATE replicas SET in_sync = FALSE, checksum = NULL, checksum_key = NULL WHERE fileserver_id = 3 AND repository_id = 2").await;

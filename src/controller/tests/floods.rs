@@ -1,12 +1,12 @@
 //! Tests of which repairs start during floods, partitions, hung goals and oscillating goals.
 
 use super::{MISSING_REPLICAS_GOAL, ALWAYS_MET_GOAL, ControllerFixture, fast_settings, setup, goal_state};
-use crate::controller::ControllerSettings;
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{attempts, circuit_breakers, fileservers, goals, leases, limits, report};
-use crate::model::circuit_breaker::{PARTITIONED, CircuitBreaker};
-use crate::model::fleet::Health;
-use crate::model::goal::GoalState;
+use crate::ControllerSettings;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{attempts, circuit_breakers, fileservers, goals, leases, limits, report};
+use trued_model::circuit_breaker::{PARTITIONED, CircuitBreaker};
+use trued_model::fleet::Health;
+use trued_model::goal::GoalState;
 use std::time::Duration;
 
 const MATCH_ALL_GOAL: &str = "\

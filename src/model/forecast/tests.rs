@@ -1,7 +1,7 @@
 //! Compares forecasts with the outcome of simulated backlogs.
 
 use super::*;
-use crate::model::rng::Rng;
+use crate::rng::Rng;
 
 const MINUTE: Millis = 60_000;
 const PERIOD: Millis = 2 * MINUTE;

@@ -1,8 +1,8 @@
 //! Selects the default branch of a new repository from the first push that creates a branch.
 
 use super::{HEAD, RefListing};
-use crate::model::checksum::RefTarget;
-use crate::model::wire::push::{RefCommand, RefName};
+use crate::checksum::RefTarget;
+use crate::wire::push::{RefCommand, RefName};
 
 /// Target of HEAD in a newly created repository.
 pub const INITIAL_HEAD: &str = "refs/heads/main";

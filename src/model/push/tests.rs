@@ -4,8 +4,8 @@ mod validation;
 mod voting;
 
 use super::*;
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::ObjectFormat;
+use crate::checksum::RefTarget;
+use crate::fleet::ObjectFormat;
 
 pub(super) fn key() -> ChecksumKey {
     ChecksumKey { id: 1, secret: [7; 32] }

@@ -6,7 +6,7 @@
 //! repository and holds git's ref transaction open, and finish commits or aborts it. A fence
 //! cancels any of these phases.
 
-use crate::model::checksum::{Checksum, RefTarget};
+use crate::checksum::{Checksum, RefTarget};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::{Deserialize, Deserializer, Serialize, Serializer};

@@ -1,7 +1,7 @@
 //! RPC types for quarantining replicas, listing the quarantine and purging.
 
-use crate::model::Millis;
-use crate::model::id::RepositoryId;
+use crate::Millis;
+use crate::id::RepositoryId;
 use serde::{Deserialize, Serialize};
 
 /// Moves a replica to quarantine.

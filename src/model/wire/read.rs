@@ -13,7 +13,7 @@ pub const DEADLINE_HEADER: &str = "trued-deadline-ms";
 pub const FILTERS_HEADER: &str = "trued-filters";
 
 /// Refs to omit from advertisements, as encoded by
-/// [`crate::model::hidden_refs::HiddenRefs::to_header`].
+/// [`crate::hidden_refs::HiddenRefs::to_header`].
 pub const HIDE_REFS_HEADER: &str = "trued-hide-refs";
 
 /// Requests a response made of [`Frame`]s. Without this header the response is plain Git smart

@@ -128,8 +128,8 @@ fn key(access: Access, target: AuthTarget<'_>, credentials: Option<&ClientCreden
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::router::authorize::Authorizer;
-    use crate::shutdown::Shutdown;
+    use crate::authorize::Authorizer;
+    use trued_runtime::shutdown::Shutdown;
     use axum::Router;
     use axum::extract::{Query, State};
     use axum::http::HeaderMap;

@@ -1,13 +1,13 @@
 //! Tests auto-creation against a real database and fake agents.
 
 use super::*;
-use crate::database::on_writer;
-use crate::database::scratch::ScratchDatabase;
-use crate::model::checksum::RefTarget;
-use crate::model::grant::SignedReceipt;
-use crate::model::push::RefListing;
-use crate::model::wire::{ImportResponse, RpcError, RpcErrorCode};
-use crate::router::push::testing::{checksum_key, fileserver, coordinator};
+use trued_db::with_pool;
+use trued_db::scratch::ScratchDatabase;
+use trued_model::checksum::RefTarget;
+use trued_model::grant::SignedReceipt;
+use trued_model::push::RefListing;
+use trued_model::wire::{ImportResponse, RpcError, RpcErrorCode};
+use crate::push::testing::{checksum_key, fileserver, coordinator};
 use axum::Json;
 use axum::http::StatusCode;
 use axum::routing::{MethodRouter, post};
@@ -44,7 +44,7 @@ async fn spawn_agent(running: &mut JoinSet<()>, import: MethodRouter) -> String 
 }
 
 async fn execute(db: &Database, text: &'static str) {
-    on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+    with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
 }
 
 fn creator(db: &Database) -> RepositoryCreator {

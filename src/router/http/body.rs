@@ -4,9 +4,9 @@
 //! If the stream fails, the connection is aborted instead of ending the body, so git reports that
 //! the remote end hung up.
 
-use crate::model::wire::read::FailureKind;
-use crate::router::reads::{StartedRead, Remainder, ResponseStream};
-use crate::telemetry::metrics::router::RouterMetrics;
+use trued_model::wire::read::FailureKind;
+use crate::reads::{StartedRead, Remainder, ResponseStream};
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
 use axum::body::Body;
 use bytes::Bytes;
 use std::io;

@@ -1,8 +1,8 @@
 //! The HTTP layer of a push: decodes the request body and converts the push response.
 
 use super::responses;
-use crate::body::{ByteStream, with_idle_timeout};
-use crate::router::push::{self, PushResponse, PushContext, PushCoordinator};
+use trued_runtime::body::{ByteStream, with_idle_timeout};
+use crate::push::{self, PushResponse, PushContext, PushCoordinator};
 use axum::body::Body;
 use axum::extract::Request;
 use axum::http::{StatusCode, header};

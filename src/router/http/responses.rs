@@ -1,6 +1,6 @@
 //! HTTP responses. Errors are short plain text, which git prints after `remote:`.
 
-use crate::model::wire::read::ReadService;
+use trued_model::wire::read::ReadService;
 use axum::body::Body;
 use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse as _, Response};

@@ -4,9 +4,9 @@
 //! pushes are not advertised and are rejected.
 
 use super::pktline::{PktLineReader, Packet, PacketError};
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::push::{RefCommand, RefName};
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::push::{RefCommand, RefName};
 use bytes::Bytes;
 use std::collections::BTreeSet;
 

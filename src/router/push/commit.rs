@@ -6,13 +6,13 @@
 
 use super::PushCoordinator;
 use super::upload::{StagedReplicas, PushParticipant};
-use crate::database::pushes::{self, PushHandle, OpenPush};
-use crate::fleet::CallError;
-use crate::model::fleet::quorum;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::push::{Ballot, VoteOutcome, tally};
-use crate::model::wire::push::{RefCommand, FinishResponse, FinishRequest, PrepareRequest, Vote};
-use crate::settle::RecoveryOutcome as Settled;
+use trued_db::pushes::{self, PushHandle, OpenPush};
+use trued_rpc::CallError;
+use trued_model::fleet::quorum;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::push::{Ballot, VoteOutcome, tally};
+use trued_model::wire::push::{RefCommand, FinishResponse, FinishRequest, PrepareRequest, Vote};
+use trued_replication::push_recovery::RecoveryOutcome as Settled;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::time::Duration;
@@ -197,7 +197,7 @@ impl PushTransaction<'_> {
     /// Commits on the agreeing voters and the followers, and aborts on the rest. Returns the voters
     /// and followers that committed, and the size of the largest replica.
     async fn commit(&self, agreeing: &[FileserverId]) -> (Vec<FileserverId>, Vec<FileserverId>, i64) {
-        crate::shutdown::failpoint("push.verdict");
+        trued_runtime::shutdown::failpoint("push.verdict");
         let selection = &self.open.participants;
         let mut calls: FuturesUnordered<_> = self
             .staged
@@ -233,7 +233,7 @@ impl PushTransaction<'_> {
                 until = until.min(Instant::now() + self.coordinator.settings.straggler_timeout);
             }
         }
-        crate::shutdown::failpoint("push.done");
+        trued_runtime::shutdown::failpoint("push.done");
         (done, followed, bytes)
     }
 
@@ -262,7 +262,7 @@ impl PushTransaction<'_> {
     /// on timeout.
     async fn persist_result<F>(&self, write: impl Fn() -> F) -> Option<bool>
     where
-        F: Future<Output = crate::database::Result<bool>>,
+        F: Future<Output = trued_db::Result<bool>>,
     {
         let until = Instant::now() + self.coordinator.settings.record_timeout;
         let mut is_first = true;

@@ -4,8 +4,8 @@
 //! aborted, so its agent never mistakes a partial pack for a complete one. Only a few chunks are
 //! buffered per replica.
 
-use crate::body::{ByteStream, drain_up_to};
-use crate::model::id::FileserverId;
+use trued_runtime::body::{ByteStream, drain_up_to};
+use trued_model::id::FileserverId;
 use bytes::Bytes;
 use futures::future::join_all;
 use futures::{Stream, StreamExt as _};

@@ -4,7 +4,7 @@
 //! Decoding consumes nothing until a packet is complete. [`PktLineReader`] reads packets from a
 //! body and returns the remainder unchanged, because the pack follows the commands.
 
-use crate::body::ByteStream;
+use trued_runtime::body::ByteStream;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use std::io;

@@ -6,10 +6,10 @@
 
 pub mod pre_receive;
 
-use crate::model::checksum::RefTarget;
-use crate::model::hidden_refs::HiddenRefs;
-use crate::model::push::RefListing;
-use crate::model::wire::push::{RefCommand, RefName};
+use trued_model::checksum::RefTarget;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::push::RefListing;
+use trued_model::wire::push::{RefCommand, RefName};
 use std::collections::BTreeMap;
 
 /// Returns the commands that target protected refs, each with its rejection message.

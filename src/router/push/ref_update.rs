@@ -9,12 +9,12 @@ use super::fanout::{ReplicaSink, FanoutError, fan_out};
 use super::upload::PackUpload;
 use super::receive::{PushTask, unavailable_reason};
 use super::snapshot::PushSnapshot;
-use crate::body::{ByteStream, drain};
-use crate::database::repositories;
-use crate::model::checksum::RefTarget;
-use crate::model::id::RepositoryId;
-use crate::model::push::{HEAD, INITIAL_HEAD, RefListing, quorum};
-use crate::model::wire::push::{RefCommand, RefName};
+use trued_runtime::body::{ByteStream, drain};
+use trued_db::repositories;
+use trued_model::checksum::RefTarget;
+use trued_model::id::RepositoryId;
+use trued_model::push::{HEAD, INITIAL_HEAD, RefListing, quorum};
+use trued_model::wire::push::{RefCommand, RefName};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use tokio::sync::oneshot;
@@ -207,8 +207,8 @@ async fn send(coordinator: &PushCoordinator, sinks: Vec<ReplicaSink>, pack: Opti
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::database::scratch::ScratchDatabase;
-    use crate::router::push::testing::{ID, fleet, name, oid};
+    use trued_db::scratch::ScratchDatabase;
+    use crate::push::testing::{ID, fleet, name, oid};
 
     #[tokio::test]
     async fn populate_reports_the_conflicting_ref() {

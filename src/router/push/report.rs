@@ -4,7 +4,7 @@
 
 use super::commands::Capabilities;
 use super::pktline::{MAX_PACKET_SIZE, encode, flush};
-use crate::model::wire::push::RefName;
+use trued_model::wire::push::RefName;
 use bytes::{Bytes, BytesMut};
 
 /// Maximum side-band payload: a packet minus its length prefix and band number.

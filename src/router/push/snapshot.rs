@@ -1,12 +1,12 @@
 //! The inputs for validating a push: the repository, its replicas and the authoritative refs.
 
 use super::PushCoordinator;
-use crate::database::pushes::{self, PushReplica};
-use crate::database::{self, repositories};
-use crate::model::checksum::Checksum;
-use crate::model::fleet::{Repository, quorum};
-use crate::model::id::RepositoryId;
-use crate::model::push::RefListing;
+use trued_db::pushes::{self, PushReplica};
+use trued_db::{repositories};
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{Repository, quorum};
+use trued_model::id::RepositoryId;
+use trued_model::push::RefListing;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::time::Duration;
@@ -37,7 +37,7 @@ pub(super) struct AuthoritativeRefs {
 
 impl PushSnapshot {
     /// Reads the snapshot. Returns `None` if the repository is missing or removed.
-    pub(super) async fn read(coordinator: &PushCoordinator, id: RepositoryId) -> database::Result<Option<Self>> {
+    pub(super) async fn read(coordinator: &PushCoordinator, id: RepositoryId) -> trued_db::Result<Option<Self>> {
         let db = &coordinator.database;
         let row = repositories::by_id(db, id).await?.filter(|row| row.removed_at.is_none());
         let Some(repository) = row else { return Ok(None) };

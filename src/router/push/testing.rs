@@ -4,25 +4,25 @@
 //! objects that they receive.
 
 use super::{PushCoordinator, PushSettings};
-use crate::database::pushes::{self, OpenPush, OpenOutcome, OpenPushRequest};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{Database, fileservers, repositories};
-use crate::fleet::AgentClient;
-use crate::model::rng::Rng;
-use crate::model::checksum::{Checksum, ChecksumKey, RefTarget};
-use crate::model::contents::EpochsResponse;
-use crate::model::fleet::{Health, ObjectFormat, Repository};
-use crate::model::grant::{Credentials, GRANT_HEADER, Grant, Component, Role};
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::push::{RefListing, checksum_after};
-use crate::model::wire::push::{
+use trued_db::pushes::{self, OpenPush, OpenOutcome, OpenPushRequest};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Database, fileservers, repositories};
+use trued_rpc::AgentClient;
+use trued_model::rng::Rng;
+use trued_model::checksum::{Checksum, ChecksumKey, RefTarget};
+use trued_model::contents::EpochsResponse;
+use trued_model::fleet::{Health, ObjectFormat, Repository};
+use trued_model::grant::{Credentials, GRANT_HEADER, Grant, Component, Role};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::push::{RefListing, checksum_after};
+use trued_model::wire::push::{
     RefCommand, FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest,
     PrepareRequest, IngestResult, RefName, Vote,
 };
-use crate::model::wire::{StreamMessage, RpcError, RpcErrorCode};
-use crate::queue::ReconcileTrigger;
-use crate::shutdown::Shutdown;
-use crate::telemetry::PushMetrics;
+use trued_model::wire::{StreamMessage, RpcError, RpcErrorCode};
+use trued_queue::ReconcileTrigger;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::PushMetrics;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Path, State};

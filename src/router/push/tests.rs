@@ -3,12 +3,12 @@
 use super::pktline::{Packet, decode, encode, flush};
 use super::testing::{TestFleet, fleet, name, oid};
 use super::{PushResponse, PushContext, advertise, receive_pack, reject_unavailable};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{Engine, pushes};
-use crate::model::checksum::RefTarget;
-use crate::model::push::RefListing;
-use crate::model::wire::push::RefCommand;
-use crate::router::push;
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{Engine, pushes};
+use trued_model::checksum::RefTarget;
+use trued_model::push::RefListing;
+use trued_model::wire::push::RefCommand;
+use crate::push;
 use bytes::{Bytes, BytesMut};
 use futures::StreamExt as _;
 use std::sync::Arc;
@@ -125,7 +125,7 @@ on_each_engine! {
     }
 
     async fn push_waits_at_barrier_and_includes_caught_up_replica(scratch) {
-        use crate::database::replicas::{WriteOutcome, ReplicaMeasurement, record};
+        use trued_db::replicas::{WriteOutcome, ReplicaMeasurement, record};
         let fleet = fleet(scratch, 3).await;
         let (db, row) = (fleet.db(), &fleet.repository);
         let third = |checksum| {
@@ -172,7 +172,7 @@ on_each_engine! {
             let committed = fleet.ref_on_replicas(&name).iter().flatten().count();
             assert!(committed >= 2, "{fault}: {committed}");
             let (now, ids) = (fleet.current_repository().await, &fleet.ids);
-            let all = crate::database::repositories::replicas_of(fleet.db(), &[now.id]).await.unwrap();
+            let all = trued_db::repositories::replicas_of(fleet.db(), &[now.id]).await.unwrap();
             for replica in &all {
                 let at = ids.iter().position(|id| *id == replica.fileserver_id).unwrap();
                 let has = fleet.ref_on_replicas(&name)[at].is_some();
@@ -199,7 +199,7 @@ on_each_engine! {
         assert!(fleet.coordinator.tasks.finish(Duration::from_secs(20)).await);
         let flagged = "SELECT count(*) FROM inventory WHERE found = 'changed'";
         let flagged: i64 =
-            crate::database::on_writer!(fleet.db(), p => sqlx::query_scalar(flagged).fetch_one(p).await).unwrap();
+            trued_db::with_pool!(fleet.db(), p => sqlx::query_scalar(flagged).fetch_one(p).await).unwrap();
         assert_eq!(flagged, 2, "the two replicas that rejected valid objects must be flagged");
     }
 
@@ -239,13 +239,13 @@ on_each_engine! {
             "CREATE TRIGGER away BEFORE UPDATE OF state ON pushes BEGIN SELECT RAISE(ABORT, 'away'); END",
             "ALTER TABLE pushes ADD CONSTRAINT away CHECK (state = 'open') NOT VALID",
         );
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(away).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(away).execute(p).await.map(drop)).unwrap();
         let output = push(&fleet, &[create("refs/heads/x")]).await;
         assert_eq!(output.last().unwrap(), "ng refs/heads/x push outcome unknown", "{output:?}");
         assert!(output[0].starts_with('!') && output[0].contains("fetch and check before pushing again"), "{output:?}");
         assert_eq!(fleet.ref_on_replicas("refs/heads/x"), [Some('b'); 3], "the replicas committed");
         let back = on("DROP TRIGGER away", "ALTER TABLE pushes DROP CONSTRAINT away");
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(back).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(back).execute(p).await.map(drop)).unwrap();
         assert_eq!(push(&fleet, &[create("refs/heads/y")]).await[1], "ok refs/heads/y");
         assert_eq!(fleet.ref_on_replicas("refs/heads/x"), [Some('b'); 3], "recovery commits the push");
         assert_eq!(fleet.in_sync().await, [true; 3]);
@@ -303,11 +303,11 @@ on_each_engine! {
     async fn reports_write_lock_and_protected_ref(scratch) {
         let mut fleet = fleet(scratch, 3).await;
         let locked = "UPDATE repositories SET write_lock_until = (SELECT now FROM clock) + 9000, write_lock_reason = 'its copies are compared'";
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(locked).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(locked).execute(p).await.map(drop)).unwrap();
         let output = push(&fleet, &[create("refs/heads/x")]).await;
         assert!(output[1].contains("is write-locked") && output[1].contains("its copies are compared"), "{output:?}");
         let unlocked = "UPDATE repositories SET write_lock_until = NULL";
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(unlocked).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(unlocked).execute(p).await.map(drop)).unwrap();
         Arc::get_mut(&mut fleet.coordinator).unwrap().settings.protected = vec!["refs/heads/main".to_owned()];
         let output = push(&fleet, &[create("refs/heads/x"), (oid('a'), oid('c'), "refs/heads/main")]).await;
         assert!(output[1] == "ok refs/heads/x" && output[2].contains("protected"), "{output:?}");
@@ -318,7 +318,7 @@ on_each_engine! {
         Arc::get_mut(&mut fleet.coordinator).unwrap().settings.protected = vec!["refs/heads/main".to_owned()];
         let symref = Some(RefTarget::Symbolic("refs/heads/main".to_owned()));
         let commands = vec![RefCommand { name: name("refs/heads/master"), old: None, new: symref }];
-        let results = crate::router::push::update_refs(&fleet.coordinator, fleet.repository.id, commands, true).await.unwrap();
+        let results = crate::push::update_refs(&fleet.coordinator, fleet.repository.id, commands, true).await.unwrap();
         assert_eq!(results, [(name("refs/heads/master"), None)]);
         let output = push(&fleet, &[create("refs/heads/x"), (oid('a'), oid('c'), "refs/heads/master")]).await;
         let reason = "protected ref: it points to refs/heads/main, which pushes may not change";
@@ -372,13 +372,13 @@ on_each_engine! {
             let ended = push::populate(coordinator, id, RefListing { head, refs: references }, pack).await;
             (ended.unwrap_err(), read.load(Ordering::Relaxed))
         };
-        let (reason, read) = populate(crate::model::id::RepositoryId(99)).await;
+        let (reason, read) = populate(trued_model::id::RepositoryId(99)).await;
         assert!(reason.contains("repository not found") && read == 3, "{reason}, {read}");
         fleet.disks.lock().unwrap().faults = ["fs-1 ingest refused".to_owned(), "fs-2 ingest refused".to_owned()].into();
         let (reason, read) = populate(id).await;
         assert!(reason.contains("too few for a write quorum") && read == 3, "{reason}, {read}");
         let locked = "UPDATE repositories SET write_lock_until = (SELECT now FROM clock) + 9000, write_lock_reason = 'it waits'";
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(locked).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(locked).execute(p).await.map(drop)).unwrap();
         let (reason, read) = populate(id).await;
         assert!(reason.contains("is write-locked") && read == 3, "{reason}, {read}");
     }
@@ -403,7 +403,7 @@ on_each_engine! {
         for nonsense in ["", "xxxx", "0009hello0000", "0032"] {
             assert_eq!(read(send(&fleet, Bytes::from(nonsense)).await).await.0, 400, "{nonsense}");
         }
-        let context = PushContext { repository: crate::model::id::RepositoryId(99), pusher: "p".to_owned() };
+        let context = PushContext { repository: trued_model::id::RepositoryId(99), pusher: "p".to_owned() };
         let body = futures::stream::iter([Ok(Bytes::from_static(b"0000"))]).boxed();
         assert_eq!(receive_pack(&fleet.coordinator, &context, body).await.status, 404);
         assert_eq!(advertise(&fleet.coordinator, context.repository, 0).await.status, 404);
@@ -466,5 +466,5 @@ async fn heal(fleet: &TestFleet) {
     fleet.disks.lock().unwrap().heal(now.checksum);
     let text = "UPDATE replicas SET in_sync = TRUE, out_of_sync_since = NULL, \
                 checksum = (SELECT checksum FROM repositories), version = (SELECT version FROM repositories)";
-    crate::database::on_writer!(fleet.db(), p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+    trued_db::with_pool!(fleet.db(), p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
 }

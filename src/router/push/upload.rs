@@ -7,14 +7,14 @@
 use super::PushCoordinator;
 use super::fanout::{ReplicaSink, replica_sink};
 use super::snapshot::PushSnapshot;
-use crate::database::inventory;
-use crate::database::pushes::PushReplica;
-use crate::fleet::{CallError, CallControl};
-use crate::model::fleet::quorum;
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::wire::RpcErrorCode;
-use crate::model::wire::push::{RefCommand, IngestRequest, IngestResult, RefName};
-use crate::router::detector::RequestOutcome;
+use trued_db::inventory;
+use trued_db::pushes::PushReplica;
+use trued_rpc::{CallError, CallControl};
+use trued_model::fleet::quorum;
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::wire::RpcErrorCode;
+use trued_model::wire::push::{RefCommand, IngestRequest, IngestResult, RefName};
+use crate::detector::RequestOutcome;
 use futures::StreamExt as _;
 use futures::future::join_all;
 use futures::stream::FuturesUnordered;
@@ -391,11 +391,11 @@ fn rejection(error: &CallError) -> Option<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::fleet::{Health, Intent, ReplicaState};
-    use crate::model::grant::Endpoint;
-    use crate::model::id::RackId;
-    use crate::model::wire::RpcError;
-    use crate::model::wire::push::RejectedCommand;
+    use trued_model::fleet::{Health, Intent, ReplicaState};
+    use trued_model::grant::Endpoint;
+    use trued_model::id::RackId;
+    use trued_model::wire::RpcError;
+    use trued_model::wire::push::RejectedCommand;
 
     fn participants() -> BTreeMap<FileserverId, PushParticipant> {
         let participant = |id: i64| {

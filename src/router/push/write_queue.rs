@@ -10,12 +10,11 @@ use super::upload::StagedReplicas;
 use super::receive::HookContext;
 use super::snapshot::PushSnapshot;
 use super::{PushCoordinator, policy};
-use crate::database;
-use crate::database::pushes::{self, BlockingPush, OpenPush, OpenOutcome, OpenPushRequest, WriteLock, barrier};
-use crate::model::id::{FileserverId, RepositoryId};
-use crate::model::push::{PushDecisions, CommandDecision, CommandRules, checksum_after, decide, first_branch_head};
-use crate::model::wire::push::{RefCommand, RefName};
-use crate::settle::RecoveryOutcome;
+use trued_db::pushes::{self, BlockingPush, OpenPush, OpenOutcome, OpenPushRequest, WriteLock, barrier};
+use trued_model::id::{FileserverId, RepositoryId};
+use trued_model::push::{PushDecisions, CommandDecision, CommandRules, checksum_after, decide, first_branch_head};
+use trued_model::wire::push::{RefCommand, RefName};
+use trued_replication::push_recovery::RecoveryOutcome;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
@@ -60,7 +59,7 @@ pub(super) async fn open(
     hook_context: Option<&HookContext>,
     staged: &mut StagedReplicas,
     disconnected: &CancellationToken,
-) -> database::Result<QueueOutcome> {
+) -> trued_db::Result<QueueOutcome> {
     let mut until = Instant::now() + coordinator.settings.queue_timeout;
     let (mut rejected, mut hook_checked) = (rejected.clone(), SymrefTargets::new());
     let mut why = "other pushes to this repository".to_owned();
@@ -142,7 +141,7 @@ async fn try_open(
     rejected: &BTreeMap<RefName, String>,
     validated: Option<&SymrefTargets>,
     staged: &mut StagedReplicas,
-) -> database::Result<QueueStep> {
+) -> trued_db::Result<QueueStep> {
     let state = pushes::blockers(&coordinator.database, id).await?;
     if let Some(lock) = state.lock {
         return Ok(QueueStep::Done(QueueOutcome::Unavailable(write_lock_message(&lock))));
@@ -185,7 +184,7 @@ async fn try_open(
     }
     // HEAD is part of the checksum, so it moves in the same vote and commit as the branch.
     if let Some(head) = first_branch_head(&current.listing, &validated.commands).filter(|_| !request.by_server)
-        && !database::repositories::is_head_pinned(&coordinator.database, id).await?
+        && !trued_db::repositories::is_head_pinned(&coordinator.database, id).await?
     {
         validated.commands.push(head);
     }
@@ -222,7 +221,7 @@ async fn try_open(
 pub(super) async fn pending_push(
     coordinator: &PushCoordinator,
     id: RepositoryId,
-) -> database::Result<Option<(String, Duration)>> {
+) -> trued_db::Result<Option<(String, Duration)>> {
     match pushes::blockers(&coordinator.database, id).await?.open_push {
         Some(pending_push) => wait_for_previous(coordinator, id, pending_push).await.map(Some),
         None => Ok(None),
@@ -231,14 +230,14 @@ pub(super) async fn pending_push(
 
 /// Recovers the preceding push if its lease has expired. Returns a description of the wait and the
 /// duration of a successful recovery, which does not count against the caller's timeout.
-async fn wait_for_previous(coordinator: &PushCoordinator, id: RepositoryId, ahead: BlockingPush) -> database::Result<(String, Duration)> {
+async fn wait_for_previous(coordinator: &PushCoordinator, id: RepositoryId, ahead: BlockingPush) -> trued_db::Result<(String, Duration)> {
     if ahead.left_ms >= 0 {
         let undecided = ahead.undecided.map(|reason| format!("an operator to resolve the previous push: {reason}"));
         return Ok((undecided.unwrap_or_else(|| "the previous push".to_owned()), Duration::ZERO));
     }
     let started = Instant::now();
     // Read the name first. If the database goes down afterwards, cache invalidation matters most.
-    let repository = database::repositories::by_id(&coordinator.database, id).await?;
+    let repository = trued_db::repositories::by_id(&coordinator.database, id).await?;
     let outcome = coordinator.recover_push(id, None).await?;
     // Replicas that recovery did not reach are now out of sync.
     if outcome == RecoveryOutcome::Committed {
@@ -298,7 +297,7 @@ fn validate_commands(
 mod tests {
     use super::super::commands::Capabilities;
     use super::*;
-    use crate::model::push::RejectReason;
+    use trued_model::push::RejectReason;
 
     fn name(text: &str) -> RefName {
         RefName(text.as_bytes().to_vec())

@@ -1,7 +1,7 @@
 //! Attribution of read failures to the request, a replica or a fileserver.
 
 use super::*;
-use crate::router::reads::MAX_TRIES;
+use crate::reads::MAX_TRIES;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 async fn patient_router(behaviour: &[AgentBehaviour]) -> Fixture {

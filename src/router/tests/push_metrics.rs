@@ -7,7 +7,7 @@ async fn unavailable_push_is_counted_as_push() {
     let fixture =
         Fixture::start(&[AgentBehaviour::Serve], Authorizer::new(Some(Access::Write), None, None), settings()).await;
     let (db, mark_offline) = (fixture.scratch.database(), "UPDATE fileservers SET health = 'offline'");
-    crate::database::on_writer!(db, p => sqlx::query(mark_offline).execute(p).await.map(drop)).unwrap();
+    trued_db::with_pool!(db, p => sqlx::query(mark_offline).execute(p).await.map(drop)).unwrap();
     assert_eq!(fixture.get(&REFS.replace("upload", "receive")).await.0, StatusCode::SERVICE_UNAVAILABLE);
     let text = fixture.metrics.text().unwrap();
     assert!(text.contains("trued_pushes_total{outcome=\"unavailable\"} 1"), "{text}");

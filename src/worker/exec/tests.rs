@@ -1,8 +1,8 @@
 //! Tests of exit handling and process cleanup, using shell programs.
 
 use super::exit_outcome;
-use crate::program::{ProgramOutput, Termination, check_executable, run};
-use crate::worker::outcome::StepOutcome;
+use trued_runtime::subprocess::{ProgramOutput, Termination, check_executable, run};
+use crate::outcome::StepOutcome;
 use rustix::process::{Pid, test_kill_process};
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};

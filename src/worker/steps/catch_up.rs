@@ -4,9 +4,9 @@
 //! pass runs under the write barrier, which stays raised until the caller has recorded the result.
 
 use super::{StepContext, resync};
-use crate::model::wire::CopyResponse;
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::StepOutcome;
+use trued_model::wire::CopyResponse;
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::StepOutcome;
 use std::time::Duration;
 use tokio::time::Instant;
 

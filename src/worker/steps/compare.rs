@@ -8,15 +8,15 @@
 
 use super::catch_up::catch_up;
 use super::{StepContext, is_corrupt_or_missing};
-use crate::database::inventory;
-use crate::database::replicas::{WriteOutcome, ReplicaMeasurement, record};
-use crate::fleet::CallError;
-use crate::model::fleet::{Health, Replica, ReplicaState};
-use crate::model::grant::Endpoint;
-use crate::model::id::FileserverId;
-use crate::model::wire::{ChecksumResponse, CopyResponse};
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::StepOutcome;
+use trued_db::inventory;
+use trued_db::replicas::{WriteOutcome, ReplicaMeasurement, record};
+use trued_rpc::CallError;
+use trued_model::fleet::{Health, Replica, ReplicaState};
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_model::wire::{ChecksumResponse, CopyResponse};
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::StepOutcome;
 use futures::StreamExt as _;
 use futures::stream::FuturesUnordered;
 use std::time::Duration;

@@ -7,22 +7,22 @@
 
 use super::remove::{is_trusted, confirmed_replicas, confirm_replicas};
 use super::{StepResult, StepContext};
-use crate::database::fileservers;
-use crate::database::purges::{self, PurgeDecision, PendingPurge};
-use crate::database::replicas::WriteOutcome;
-use crate::fleet::CallControl;
-use crate::model::attempt::Attempt;
-use crate::model::fleet::{Replica, ReplicaState};
-use crate::model::grant::Endpoint;
-use crate::model::id::FileserverId;
-use crate::model::wire::{PurgeRequest, PurgeTarget};
-use crate::worker::Worker;
-use crate::worker::barrier::WriteBarrier;
-use crate::worker::snapshot::{StepEndpoints, RepositorySnapshot, reachable_endpoint};
-use crate::worker::lease::format_size;
-use crate::worker::outcome::StepOutcome;
+use trued_db::fileservers;
+use trued_db::purges::{self, PurgeDecision, PendingPurge};
+use trued_db::replicas::WriteOutcome;
+use trued_rpc::CallControl;
+use trued_model::attempt::Attempt;
+use trued_model::fleet::{Replica, ReplicaState};
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_model::wire::{PurgeRequest, PurgeTarget};
+use crate::Worker;
+use crate::barrier::WriteBarrier;
+use crate::snapshot::{StepEndpoints, RepositorySnapshot, reachable_endpoint};
+use crate::lease::format_size;
+use crate::outcome::StepOutcome;
 
-pub(in crate::worker) async fn purge(
+pub(crate) async fn purge(
     worker: &Worker,
     attempt: &Attempt,
     watch: &CallControl,

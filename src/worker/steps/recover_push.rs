@@ -2,15 +2,15 @@
 //! decision. The plan names no fileserver, because all replicas of the repository are queried.
 
 use super::StepResult;
-use crate::database::pushes;
-use crate::fleet::CallControl;
-use crate::model::humanize::format_count;
-use crate::model::attempt::Attempt;
-use crate::settle::{AdoptionOutcome, RecoveryTimeouts, RecoveryOutcome, PushRecovery, adopt};
-use crate::worker::Worker;
-use crate::worker::outcome::StepOutcome;
+use trued_db::pushes;
+use trued_rpc::CallControl;
+use trued_model::humanize::format_count;
+use trued_model::attempt::Attempt;
+use trued_replication::push_recovery::{AdoptionOutcome, RecoveryTimeouts, RecoveryOutcome, PushRecovery, adopt};
+use crate::Worker;
+use crate::outcome::StepOutcome;
 
-pub(in crate::worker) async fn recover_push(worker: &Worker, attempt: &Attempt, watch: &CallControl) -> StepResult {
+pub(crate) async fn recover_push(worker: &Worker, attempt: &Attempt, watch: &CallControl) -> StepResult {
     let Some(id) = attempt.plan.repository_id else {
         return Err(StepOutcome::Stale("the plan has no repository".into()));
     };

@@ -6,9 +6,9 @@
 
 use super::replicate::create_replica;
 use super::{StepResult, StepContext};
-use crate::model::fleet::ReplicaState;
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::StepOutcome;
+use trued_model::fleet::ReplicaState;
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::StepOutcome;
 
 pub(super) async fn move_replica(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let leaving =

@@ -11,18 +11,18 @@
 
 use super::compare::replica_ahead_outcome;
 use super::{StepResult, StepContext, is_corrupt_or_missing};
-use crate::database::inventory;
-use crate::database::removals::{self, RemovalDecision, QuarantineRecord};
-use crate::database::replicas::WriteOutcome;
-use crate::fleet::CallError;
-use crate::model::fleet::{Health, Replica, ReplicaState};
-use crate::model::grant::Endpoint;
-use crate::model::id::FileserverId;
-use crate::model::wire::{ChecksumResponse, QuarantineRequest};
-use crate::shutdown::failpoint;
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::lease::format_size;
-use crate::worker::outcome::StepOutcome;
+use trued_db::inventory;
+use trued_db::removals::{self, RemovalDecision, QuarantineRecord};
+use trued_db::replicas::WriteOutcome;
+use trued_rpc::CallError;
+use trued_model::fleet::{Health, Replica, ReplicaState};
+use trued_model::grant::Endpoint;
+use trued_model::id::FileserverId;
+use trued_model::wire::{ChecksumResponse, QuarantineRequest};
+use trued_runtime::shutdown::failpoint;
+use crate::snapshot::RepositorySnapshot;
+use crate::lease::format_size;
+use crate::outcome::StepOutcome;
 use futures::future::join_all;
 
 pub(super) async fn remove(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {

@@ -2,10 +2,10 @@
 
 use super::scrub::require_written;
 use super::{StepResult, StepContext};
-use crate::database::replicas::PackStats;
-use crate::database::maintenance;
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::StepOutcome;
+use trued_db::replicas::PackStats;
+use trued_db::maintenance;
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::StepOutcome;
 
 pub(super) async fn repack(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let destination = &ctx.endpoints.destination;

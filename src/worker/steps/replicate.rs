@@ -11,13 +11,13 @@ use super::catch_up::catch_up;
 use super::compare::replica_ahead_outcome;
 use super::resync::{sync_from_source, with_size};
 use super::{StepResult, StepContext};
-use crate::database::replicas::{WriteOutcome, ReplicaMeasurement, abandon_copy, begin_copy, finish_move, reinstate};
-use crate::database::maintenance::record_source;
-use crate::model::fleet::ReplicaState;
-use crate::model::id::FileserverId;
-use crate::model::wire::{CopyResponse, RpcErrorCode, ReplicateRequest};
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::{StepOutcome, rpc_error_code};
+use trued_db::replicas::{WriteOutcome, ReplicaMeasurement, abandon_copy, begin_copy, finish_move, reinstate};
+use trued_db::maintenance::record_source;
+use trued_model::fleet::ReplicaState;
+use trued_model::id::FileserverId;
+use trued_model::wire::{CopyResponse, RpcErrorCode, ReplicateRequest};
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::{StepOutcome, rpc_error_code};
 
 pub(super) async fn replicate(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     if ctx.attempt.plan.source_id.is_none() {

@@ -5,11 +5,11 @@
 //! is deleted, which leaves an orphaned replica or a staging directory that the agent cleans up.
 
 use super::{StepResult, StepContext, is_corrupt_or_missing, remove, replicate, verify};
-use crate::database::replicas::abandon_copy;
-use crate::fleet::CallError;
-use crate::model::fleet::ReplicaState;
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::StepOutcome;
+use trued_db::replicas::abandon_copy;
+use trued_rpc::CallError;
+use trued_model::fleet::ReplicaState;
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::StepOutcome;
 
 pub(super) async fn resume(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let fileserver_id = ctx.destination_id();

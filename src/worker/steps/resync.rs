@@ -5,12 +5,12 @@
 use super::compare::compare_all;
 use super::scrub::{record_scrub, require_written};
 use super::{StepResult, StepContext};
-use crate::database::maintenance;
-use crate::fleet::CallError;
-use crate::model::wire::{ChecksumRequest, CopyResponse, RpcErrorCode, ResyncRequest};
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::lease::format_size;
-use crate::worker::outcome::{StepOutcome, rpc_error_code};
+use trued_db::maintenance;
+use trued_rpc::CallError;
+use trued_model::wire::{ChecksumRequest, CopyResponse, RpcErrorCode, ResyncRequest};
+use crate::snapshot::RepositorySnapshot;
+use crate::lease::format_size;
+use crate::outcome::{StepOutcome, rpc_error_code};
 
 pub(super) async fn resync(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let mut response = sync_from_source(ctx, &snapshot).await?;

@@ -8,12 +8,12 @@ use super::resync::with_size;
 use super::scrub::require_written;
 use super::verify::verify;
 use super::{StepResult, StepContext};
-use crate::database::maintenance;
-use crate::fleet::CallError;
-use crate::model::grant::Endpoint;
-use crate::model::wire::{RpcErrorCode, SalvageRequest};
-use crate::worker::snapshot::{RepositorySnapshot, reachable_endpoint};
-use crate::worker::outcome::StepOutcome;
+use trued_db::maintenance;
+use trued_rpc::CallError;
+use trued_model::grant::Endpoint;
+use trued_model::wire::{RpcErrorCode, SalvageRequest};
+use crate::snapshot::{RepositorySnapshot, reachable_endpoint};
+use crate::outcome::StepOutcome;
 
 pub(super) async fn salvage(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let has_source = snapshot.replicas.iter().any(|replica| snapshot.is_authoritative(replica.fileserver_id));

@@ -5,13 +5,13 @@
 
 use super::verify::{unreadable_response, record_verification};
 use super::{StepResult, StepContext, is_corrupt_or_missing};
-use crate::database::replicas::WriteOutcome;
-use crate::database::maintenance;
-use crate::fleet::CallError;
-use crate::model::id::FileserverId;
-use crate::model::wire::{ChecksumRequest, VerifyResponse};
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::StepOutcome;
+use trued_db::replicas::WriteOutcome;
+use trued_db::maintenance;
+use trued_rpc::CallError;
+use trued_model::id::FileserverId;
+use trued_model::wire::{ChecksumRequest, VerifyResponse};
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::StepOutcome;
 
 pub(super) async fn scrub(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let mut response = request_scrub(ctx, &snapshot).await?;

@@ -3,11 +3,11 @@
 use super::compare::is_outdated;
 use super::scrub::record_scrub;
 use super::{StepResult, StepContext, is_corrupt_or_missing};
-use crate::database::replicas::{PackStats, WriteOutcome, ReplicaMeasurement, record};
-use crate::fleet::CallError;
-use crate::model::wire::{ChecksumRequest, VerifyResponse};
-use crate::worker::snapshot::RepositorySnapshot;
-use crate::worker::outcome::StepOutcome;
+use trued_db::replicas::{PackStats, WriteOutcome, ReplicaMeasurement, record};
+use trued_rpc::CallError;
+use trued_model::wire::{ChecksumRequest, VerifyResponse};
+use crate::snapshot::RepositorySnapshot;
+use crate::outcome::StepOutcome;
 
 pub(super) async fn verify(ctx: &StepContext<'_>, snapshot: RepositorySnapshot) -> StepResult {
     let response = request_verify(ctx, &snapshot).await?;

@@ -1,12 +1,12 @@
 //! Simulated replica corruption and loss, and the matching inventory reports.
 
 use super::{FakeAgent, FakeAgentState, WorkerTestFleet, GENERATION, SECRET};
-use crate::database::inventory::{InventoryDiff, record};
-use crate::model::contents::{ContentsPage, EpochsResponse, StoredReplica};
-use crate::model::fleet::ObjectFormat;
-use crate::model::grant::{GRANT_HEADER, Grant};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{ReplicaIdentity, VerifyResponse};
+use trued_db::inventory::{InventoryDiff, record};
+use trued_model::contents::{ContentsPage, EpochsResponse, StoredReplica};
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::{GRANT_HEADER, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{ReplicaIdentity, VerifyResponse};
 use axum::extract::{Query, State};
 use axum::http::HeaderMap;
 use std::collections::BTreeMap;
@@ -59,7 +59,7 @@ pub(super) fn verify_response(disks: &FakeAgentState, replica_key: &(String, Rep
 
 impl WorkerTestFleet {
     /// Records an inventory flag for a replica.
-    pub(in crate::worker) async fn flag(&self, number: usize, kind: &str, generation: i64) {
+    pub(crate) async fn flag(&self, number: usize, kind: &str, generation: i64) {
         let flagged = vec![(self.repository.id, generation)];
         let mut differences = InventoryDiff::default();
         match kind {
@@ -71,12 +71,12 @@ impl WorkerTestFleet {
     }
 
     /// Deletes a replica from disk.
-    pub(in crate::worker) fn delete_from_disk(&self, number: usize) {
+    pub(crate) fn delete_from_disk(&self, number: usize) {
         let key = (format!("fs-{number}"), self.repository.id);
         self.disks.lock().unwrap().replicas.remove(&key);
     }
     /// Sets the repository name stored next to a replica.
-    pub(in crate::worker) fn name(&self, number: usize, name: &str) {
+    pub(crate) fn name(&self, number: usize, name: &str) {
         let key = (format!("fs-{number}"), self.repository.id);
         self.disks.lock().unwrap().names.insert(key, name.to_owned());
     }

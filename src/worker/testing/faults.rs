@@ -3,13 +3,13 @@
 
 use super::super::Worker;
 use super::{FakeAgent, FakeAgentState, WorkerTestFleet, OpenCallGuard, SECRET, handle_rpc, done_response, fast_settings, reject, eventually};
-use crate::database::{Database, attempts, fileservers};
-use crate::fleet::CallError;
-use crate::model::attempt::AttemptState;
-use crate::model::checksum::Checksum;
-use crate::model::grant::{Endpoint, GRANT_HEADER, Grant};
-use crate::model::id::RepositoryId;
-use crate::model::wire::{
+use trued_db::{Database, attempts, fileservers};
+use trued_rpc::CallError;
+use trued_model::attempt::AttemptState;
+use trued_model::checksum::Checksum;
+use trued_model::grant::{Endpoint, GRANT_HEADER, Grant};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
     PurgeResponse, PurgeRequest, PurgeTarget, QuarantineResponse, QuarantineRequest, RpcErrorCode,
 };
 use axum::body::Bytes;
@@ -92,12 +92,12 @@ pub(super) fn purge(disks: &mut FakeAgentState, replica_key: &(String, Repositor
 
 impl WorkerTestFleet {
     /// Blocks a call, such as `fs-4 quarantine`, before or after it takes effect.
-    pub(in crate::worker) fn freeze(&self, call: &str, after_acting: bool) {
+    pub(crate) fn freeze(&self, call: &str, after_acting: bool) {
         self.disks.lock().unwrap().frozen.insert(call.to_owned(), after_acting);
     }
 
     /// Simulates a worker that was presumed dead and now quarantines a replica under its old epoch.
-    pub(in crate::worker) async fn quarantine_with_epoch(&self, number: usize, epoch: i64) -> Result<(), CallError> {
+    pub(crate) async fn quarantine_with_epoch(&self, number: usize, epoch: i64) -> Result<(), CallError> {
         let all = fileservers::all(self.db()).await.unwrap();
         let fileserver = all.into_iter().find(|fileserver| fileserver.id == self.ids[number - 1]).unwrap();
         let (endpoint, worker) = (Endpoint { name: fileserver.name, url: fileserver.url }, self.worker(fast_settings()));
@@ -106,13 +106,13 @@ impl WorkerTestFleet {
     }
 
     /// Releases all frozen calls.
-    pub(in crate::worker) fn thaw(&self) {
+    pub(crate) fn thaw(&self) {
         self.disks.lock().unwrap().frozen.clear();
     }
 
     /// Runs a worker in its own runtime with its own connections, so that it can be killed
     /// abruptly.
-    pub(in crate::worker) fn spawn_killable_worker(&mut self) {
+    pub(crate) fn spawn_killable_worker(&mut self) {
         let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build();
         let (runtime, worker, url) = (runtime.unwrap(), self.worker(fast_settings()), self.scratch.url().to_owned());
         runtime.spawn(async move {
@@ -123,7 +123,7 @@ impl WorkerTestFleet {
     }
 
     /// Kills that worker like `kill -9` and expires its attempt's lease.
-    pub(in crate::worker) async fn kill_worker(&mut self) {
+    pub(crate) async fn kill_worker(&mut self) {
         if let Some(runtime) = self.separate_runtime.take() {
             runtime.shutdown_background();
         }
@@ -137,7 +137,7 @@ impl WorkerTestFleet {
     }
 
     /// Cancels the running attempt, which must be obsolete.
-    pub(in crate::worker) async fn cancel(&self) {
+    pub(crate) async fn cancel(&self) {
         self.repeat_until_none_running(async || _ = attempts::cancel_obsolete(self.db(), 10).await.unwrap()).await;
     }
 
@@ -153,7 +153,7 @@ impl WorkerTestFleet {
     }
 
     /// Runs a statement that returns one integer or no row.
-    pub(in crate::worker) async fn query_optional_i64(&self, sql: &'static str) -> Option<i64> {
+    pub(crate) async fn query_optional_i64(&self, sql: &'static str) -> Option<i64> {
         if self.scratch.url().starts_with("sqlite:") {
             let pool = sqlx::SqlitePool::connect(self.scratch.url()).await.unwrap();
             return sqlx::query_scalar(sql).fetch_optional(&pool).await.unwrap();
@@ -166,19 +166,19 @@ impl WorkerTestFleet {
     /// Returns the replica's checksum on disk: `None` if it is missing, `Some(None)` if it is
     /// corrupt.
     #[allow(clippy::option_option, reason = "distinguishes a missing replica from a corrupt one")]
-    pub(in crate::worker) fn on_disk(&self, number: usize) -> Option<Option<Checksum>> {
+    pub(crate) fn on_disk(&self, number: usize) -> Option<Option<Checksum>> {
         let key = (format!("fs-{number}"), self.repository.id);
         self.disks.lock().unwrap().replicas.get(&key).copied()
     }
 
     /// Counts the replicas on all disks that have `checksum`, excluding quarantined ones.
-    pub(in crate::worker) fn count_on_disk(&self, checksum: Checksum) -> usize {
+    pub(crate) fn count_on_disk(&self, checksum: Checksum) -> usize {
         let disks = self.disks.lock().unwrap();
         disks.replicas.values().filter(|replica| **replica == Some(checksum)).count()
     }
 
     /// Sets the authoritative checksum, and that of every in-sync replica, in the database.
-    pub(in crate::worker) async fn set_recorded_checksums(&self, byte: u8) {
+    pub(crate) async fn set_recorded_checksums(&self, byte: u8) {
         let sum = vec![byte; 32];
         for sql in
             ["UPDATE repositories SET checksum = $1", "UPDATE replicas SET checksum = $1 WHERE in_sync"]

@@ -3,7 +3,7 @@
 use super::WorkerTestFleet;
 
 impl WorkerTestFleet {
-    pub(in crate::worker) async fn last_result(&self) -> (String, String) {
+    pub(crate) async fn last_result(&self) -> (String, String) {
         let sql = "SELECT outcome, message FROM attempt_history ORDER BY id DESC LIMIT 1";
         if self.scratch.url().starts_with("sqlite:") {
             let pool = sqlx::SqlitePool::connect(self.scratch.url()).await.unwrap();
@@ -14,7 +14,7 @@ impl WorkerTestFleet {
     }
 
     /// Runs a statement that returns one integer. Writes must use `RETURNING`.
-    pub(in crate::worker) async fn query_i64(&self, sql: &'static str) -> i64 {
+    pub(crate) async fn query_i64(&self, sql: &'static str) -> i64 {
         if self.scratch.url().starts_with("sqlite:") {
             let pool = sqlx::SqlitePool::connect(self.scratch.url()).await.unwrap();
             return sqlx::query_scalar(sql).fetch_one(&pool).await.unwrap();
@@ -24,7 +24,7 @@ impl WorkerTestFleet {
     }
 
     /// Deletes all findings, like an evaluation that returns no rows.
-    pub(in crate::worker) async fn clear_findings(&self) {
+    pub(crate) async fn clear_findings(&self) {
         let sql = "DELETE FROM findings WHERE id > 0 RETURNING id";
         self.query_i64(sql).await;
     }

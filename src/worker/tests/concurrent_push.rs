@@ -3,11 +3,11 @@
 use super::super::WorkerSettings;
 use super::super::snapshot::RepositorySnapshot;
 use super::super::testing::{fleet, fast_settings, sum};
-use crate::database::attempts;
-use crate::database::scratch::ScratchDatabase;
-use crate::model::attempt::Step;
-use crate::model::fleet::ReplicaState;
-use crate::model::id::RepositoryId;
+use trued_db::attempts;
+use trued_db::scratch::ScratchDatabase;
+use trued_model::attempt::Step;
+use trued_model::fleet::ReplicaState;
+use trued_model::id::RepositoryId;
 use std::collections::BTreeSet;
 use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
@@ -21,7 +21,7 @@ async fn push_closing_between_queries_is_detected(scratch) {
     // `committed` is the replicas' version. The database records it later, and the push stays open
     // until then.
     fleet.admit(Step::Verify, None, 1).await;
-    let attempt = crate::database::attempts::live(fleet.db()).await.unwrap().remove(0);
+    let attempt = trued_db::attempts::live(fleet.db()).await.unwrap().remove(0);
     let committed = AtomicI64::new(1);
     let pushing = async {
         for version in 2..=LAST_VERSION {

@@ -2,12 +2,12 @@
 //! are finished or abandoned.
 
 use super::super::testing::{fleet, sum};
-use crate::database::replicas::{ReplicaMeasurement, begin_copy, record};
-use crate::database::scratch::ScratchDatabase;
-use crate::model::attempt::Step;
-use crate::model::finding::Subject;
-use crate::model::fleet::ReplicaState;
-use crate::model::wire::RpcErrorCode;
+use trued_db::replicas::{ReplicaMeasurement, begin_copy, record};
+use trued_db::scratch::ScratchDatabase;
+use trued_model::attempt::Step;
+use trued_model::finding::Subject;
+use trued_model::fleet::ReplicaState;
+use trued_model::wire::RpcErrorCode;
 
 on_each_engine! {
 async fn clean_scrub_is_recorded(scratch) {

@@ -1,12 +1,12 @@
 //! Tests of replica removal and purging: safety checks and recovery from a crash at any point.
 
 use super::super::testing::{WorkerTestFleet, fleet, fast_settings, sum, verdict};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{attempts, fileservers, findings, inventory, repositories};
-use crate::model::attempt::{AttemptState, Plan, Step};
-use crate::model::rng::Rng;
-use crate::model::finding::Subject;
-use crate::model::fleet::{Health, ReplicaState};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{attempts, fileservers, findings, inventory, repositories};
+use trued_model::attempt::{AttemptState, Plan, Step};
+use trued_model::rng::Rng;
+use trued_model::finding::Subject;
+use trued_model::fleet::{Health, ReplicaState};
 use std::time::Duration;
 
 /// Creates four healthy replicas with a replication factor of three. Tests remove the fourth.

@@ -1,14 +1,14 @@
 //! Tests that a leaving replica is retained without a transfer when it is needed again.
 
 use super::super::testing::{WorkerTestFleet, fleet};
-use crate::database::scratch::ScratchDatabase;
-use crate::database::{fileservers, repositories};
-use crate::model::attempt::{Plan, Step};
-use crate::model::finding::Subject;
-use crate::model::fleet::ReplicaState;
-use crate::repair::plan::plan;
-use crate::repair::testing::{repair, under_replicated};
-use crate::repair::view::{FleetView, RepositoryView};
+use trued_db::scratch::ScratchDatabase;
+use trued_db::{fileservers, repositories};
+use trued_model::attempt::{Plan, Step};
+use trued_model::finding::Subject;
+use trued_model::fleet::ReplicaState;
+use trued_planner::plan::plan;
+use trued_planner::testing::{repair, under_replicated};
+use trued_planner::view::{FleetView, RepositoryView};
 
 /// Creates four fileservers with a replication factor of three. The replica on the second was moved
 /// to the fourth and is leaving, and the first is being evacuated. Every fileserver stores a

@@ -1,7 +1,7 @@
 //! Tests for the disk contents listing, which is compared with the database.
 
 use super::*;
-use crate::model::contents::{ContentsPage, EpochsResponse};
+use trued_model::contents::{ContentsPage, EpochsResponse};
 
 #[tokio::test]
 async fn corrupt_journal_affects_only_its_repository() {

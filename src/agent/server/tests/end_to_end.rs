@@ -1,9 +1,9 @@
 //! End-to-end tests with two agents: import, replication, corruption, repair and verification.
 
 use super::*;
-use crate::model::checksum::{Checksum, RefTarget};
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::{
+use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::{
     ChecksumRequest, CopyResponse, ReplicaIdentity, ImportResponse, ImportRequest, StreamMessage, ReplicateRequest,
     ResyncRequest, VerifyResponse,
 };
@@ -51,7 +51,7 @@ impl AgentPair {
         run_operation(&self.beta, "verify", &self.to_beta(Action::Verify, epoch), &request).await
     }
 
-    async fn entry(&self) -> crate::model::wire::InventoryEntry {
+    async fn entry(&self) -> trued_model::wire::InventoryEntry {
         let grant = grant(Role::Controller, Action::Observe, None, "beta");
         let page: InventoryPage =
             self.beta.request(Method::GET, "/v1/inventory", &grant, "").await.json().await.unwrap();

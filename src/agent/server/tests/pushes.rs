@@ -7,15 +7,15 @@ mod ingest;
 mod waiting;
 
 use super::*;
-use crate::agent::PushSettings;
-use crate::model::checksum::{Checksum, RefTarget};
-use crate::model::fleet::ObjectFormat;
-use crate::model::push::{self, RefListing};
-use crate::model::wire::push::{
+use crate::PushSettings;
+use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use trued_model::push::{self, RefListing};
+use trued_model::wire::push::{
     RefCommand as Change, FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest,
     PrepareRequest, IngestResult, RefName, Vote,
 };
-use crate::model::wire::{ChecksumResponse, ChecksumRequest, ReplicaIdentity, ImportResponse, ImportRequest, StreamMessage};
+use trued_model::wire::{ChecksumResponse, ChecksumRequest, ReplicaIdentity, ImportResponse, ImportRequest, StreamMessage};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use serde::Serialize;
@@ -296,7 +296,7 @@ fn locks(directory: &Path) -> Vec<PathBuf> {
     found
 }
 
-fn checksum_key() -> crate::model::checksum::ChecksumKey {
+fn checksum_key() -> trued_model::checksum::ChecksumKey {
     credentials("fleet", "alpha").checksum_key.unwrap()
 }
 

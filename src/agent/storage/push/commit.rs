@@ -9,14 +9,14 @@ use super::super::{disk, identity, replica_dir};
 use super::prepare::PreparedPush;
 use super::record::PushRecord;
 use super::transaction::{self, RefUpdateTarget};
-use crate::agent::store::ReplicaStore;
-use crate::model::checksum::Checksum;
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::push::{self, RefTransactions};
-use crate::model::wire::push::{RefCommand, FinishResponse};
-use crate::model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
-use crate::shutdown::failpoint;
+use crate::store::ReplicaStore;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::push::{self, RefTransactions};
+use trued_model::wire::push::{RefCommand, FinishResponse};
+use trued_model::wire::{ReplicaIdentity, RpcError, RpcErrorCode};
+use trued_runtime::shutdown::failpoint;
 use std::sync::Arc;
 
 impl PreparedPush {

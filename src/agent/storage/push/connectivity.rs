@@ -3,10 +3,10 @@
 
 use super::super::objects::{GIT_TIMEOUT, process_error, exit_error};
 use super::ingest::StagedObjects;
-use crate::agent::store::ReplicaStore;
-use crate::model::checksum::RefTarget;
-use crate::model::wire::push::{RefCommand, RejectedCommand};
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::store::ReplicaStore;
+use trued_model::checksum::RefTarget;
+use trued_model::wire::push::{RefCommand, RejectedCommand};
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::{BTreeMap, BTreeSet};
 use tokio_util::sync::CancellationToken;
 

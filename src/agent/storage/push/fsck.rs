@@ -4,9 +4,9 @@
 //! Only client pushes are checked. Replication and import accept objects unchanged, because old
 //! histories would otherwise be rejected.
 
-use crate::agent::git::Git;
-use crate::agent::layout::RootLayout;
-use crate::model::wire::RpcError;
+use crate::git::Git;
+use crate::layout::RootLayout;
+use trued_model::wire::RpcError;
 use std::time::Duration;
 use tokio_util::sync::CancellationToken;
 

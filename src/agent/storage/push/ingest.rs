@@ -8,12 +8,12 @@
 use super::super::objects::{GIT_TIMEOUT, process_error, exit_error};
 use super::super::{disk, pack_moves, replica_dir};
 use super::{connectivity, rejected};
-use crate::agent::git::{GitCommand, RunningGit};
-use crate::agent::pins::PackPin;
-use crate::agent::store::{Reservation, ReplicaStore, OperationContext};
-use crate::model::id::RepositoryId;
-use crate::model::wire::push::{RefCommand, IngestRequest, IngestResult};
-use crate::model::wire::{OperationProgress, RpcError, RpcErrorCode};
+use crate::git::{GitCommand, RunningGit};
+use crate::pins::PackPin;
+use crate::store::{Reservation, ReplicaStore, OperationContext};
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::{RefCommand, IngestRequest, IngestResult};
+use trued_model::wire::{OperationProgress, RpcError, RpcErrorCode};
 use std::ffi::OsString;
 use std::fs;
 use std::path::{Path, PathBuf};

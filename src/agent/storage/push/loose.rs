@@ -3,9 +3,9 @@
 
 use super::super::objects::{self, GitContext};
 use super::super::{disk, replica_dir};
-use crate::agent::store::ReplicaStore;
-use crate::model::id::RepositoryId;
-use crate::model::wire::RpcError;
+use crate::store::ReplicaStore;
+use trued_model::id::RepositoryId;
+use trued_model::wire::RpcError;
 use std::fs;
 use std::path::Path;
 use tokio_util::sync::CancellationToken;

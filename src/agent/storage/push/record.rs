@@ -2,11 +2,11 @@
 //! during the commit.
 
 use super::super::disk;
-use crate::agent::store::ReplicaStore;
-use crate::model::checksum::Checksum;
-use crate::model::id::RepositoryId;
-use crate::model::wire::push::RefCommand;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::store::ReplicaStore;
+use trued_model::checksum::Checksum;
+use trued_model::id::RepositoryId;
+use trued_model::wire::push::RefCommand;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io;

@@ -10,14 +10,14 @@
 use super::super::sanitize;
 use super::super::objects::{process_error, exit_error};
 use super::super::{disk, peer};
-use crate::agent::git::{GitError, GitOutput, RunningGit};
-use crate::agent::store::ReplicaStore;
-use crate::model::checksum::RefTarget;
-use crate::model::id::RepositoryId;
-use crate::model::push::HEAD;
-use crate::model::refname;
-use crate::model::wire::push::RefCommand;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use crate::git::{GitError, GitOutput, RunningGit};
+use crate::store::ReplicaStore;
+use trued_model::checksum::RefTarget;
+use trued_model::id::RepositoryId;
+use trued_model::push::HEAD;
+use trued_model::refname;
+use trued_model::wire::push::RefCommand;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
@@ -284,7 +284,7 @@ fn unsynced(repository: &Path, commands: &[RefCommand]) -> Vec<PathBuf> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::wire::push::RefName;
+    use trued_model::wire::push::RefName;
 
     #[test]
     fn syncs_symbolic_refs_before_their_directories() {

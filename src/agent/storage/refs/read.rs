@@ -3,10 +3,10 @@
 
 use super::super::disk;
 use super::{RefEntry, RefSnapshot, parse_oid};
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::ObjectFormat;
-use crate::model::refname;
-use crate::model::wire::{RpcError, RpcErrorCode};
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::refname;
+use trued_model::wire::{RpcError, RpcErrorCode};
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, Read as _};
@@ -23,7 +23,7 @@ type RefMap = BTreeMap<Vec<u8>, RefTarget>;
 impl RefSnapshot {
     /// Reads all refs. Loose refs are read first, so that one that is packed concurrently is found
     /// in `packed-refs`.
-    pub(in crate::agent::storage) fn read(repository: &Path, format: ObjectFormat) -> Result<Self, RpcError> {
+    pub(in crate::storage) fn read(repository: &Path, format: ObjectFormat) -> Result<Self, RpcError> {
         let head = read_target(&repository.join("HEAD"), "HEAD", format)?
             .ok_or_else(|| corrupt("HEAD is missing".to_owned()))?;
         if let RefTarget::Symbolic(to) = &head

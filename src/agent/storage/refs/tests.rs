@@ -1,5 +1,5 @@
 use super::*;
-use crate::agent::storage::refs::RefSnapshot;
+use crate::storage::refs::RefSnapshot;
 use std::fs;
 
 const ONE: &str = "1111111111111111111111111111111111111111";
@@ -48,7 +48,7 @@ fn repository() -> tempfile::TempDir {
     temp
 }
 
-fn read(temp: &tempfile::TempDir) -> Result<RefSnapshot, crate::model::wire::RpcError> {
+fn read(temp: &tempfile::TempDir) -> Result<RefSnapshot, trued_model::wire::RpcError> {
     RefSnapshot::read(temp.path(), ObjectFormat::Sha1)
 }
 
@@ -86,7 +86,7 @@ fn malformed_packed_refs_are_corrupt() {
     for text in bad {
         fs::write(temp.path().join("packed-refs"), &text).unwrap();
         let error = read(&temp).unwrap_err();
-        assert_eq!(error.code, crate::model::wire::RpcErrorCode::Corrupt, "{text:?}");
+        assert_eq!(error.code, trued_model::wire::RpcErrorCode::Corrupt, "{text:?}");
     }
 }
 

@@ -6,10 +6,10 @@
 //! copied without decompressing them. A delta is written only after its base, which may come from
 //! any replica. The result therefore has no missing bases or cycles.
 
-use crate::agent::inventory::fingerprint::is_transient;
-use crate::agent::store::OperationContext;
-use crate::model::fleet::ObjectFormat;
-use crate::model::wire::OperationProgress;
+use crate::inventory::fingerprint::is_transient;
+use crate::store::OperationContext;
+use trued_model::fleet::ObjectFormat;
+use trued_model::wire::OperationProgress;
 use flate2::{Compression, CrcReader, read::ZlibDecoder, write::ZlibEncoder};
 use std::collections::{HashMap, HashSet};
 use std::fs::File;

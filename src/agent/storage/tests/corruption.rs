@@ -1,9 +1,9 @@
 //! Corrupt derived files and metadata, and salvage of repositories that have no healthy replica.
 
 use super::support::{TestFileserver, ID, Origin, git, identity, pair, ref_snapshot, operation_context};
-use crate::agent::storage;
-use crate::model::fleet::ObjectFormat::{self, Sha1, Sha256};
-use crate::model::wire::{CopyResponse, RpcError, RpcErrorCode, SalvageRequest};
+use crate::storage;
+use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
+use trued_model::wire::{CopyResponse, RpcError, RpcErrorCode, SalvageRequest};
 use std::fs;
 use std::path::{Path, PathBuf};
 

@@ -1,8 +1,8 @@
 //! Tests that import, replication and resync reproduce the origin exactly.
 
 use super::support::{TestFileserver, Origin, assert_same_fsck_result, git, pair, ref_snapshot};
-use crate::model::fleet::ObjectFormat::{self, Sha1, Sha256};
-use crate::model::wire::RpcErrorCode;
+use trued_model::fleet::ObjectFormat::{self, Sha1, Sha256};
+use trued_model::wire::RpcErrorCode;
 use rustix::fs::inotify;
 use std::mem::MaybeUninit;
 

@@ -2,10 +2,10 @@
 //! objects and running reads.
 
 use super::support::{TestFileserver, ID, Origin, assert_connected, git, pair, ref_snapshot, try_git, operation_context};
-use crate::agent::storage;
-use crate::agent::store::OperationContext;
-use crate::model::fleet::ObjectFormat::{Sha1, Sha256};
-use crate::model::wire::OperationProgress;
+use crate::storage;
+use crate::store::OperationContext;
+use trued_model::fleet::ObjectFormat::{Sha1, Sha256};
+use trued_model::wire::OperationProgress;
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
 use std::path::{Path, PathBuf};

@@ -2,9 +2,9 @@
 //! its target.
 
 use super::support::*;
-use crate::agent::storage;
-use crate::model::fleet::ObjectFormat::Sha1;
-use crate::model::wire::{PurgeRequest, PurgeTarget, QuarantineRequest, RpcErrorCode};
+use crate::storage;
+use trued_model::fleet::ObjectFormat::Sha1;
+use trued_model::wire::{PurgeRequest, PurgeTarget, QuarantineRequest, RpcErrorCode};
 
 fn quarantine_request(reason: &str) -> QuarantineRequest {
     QuarantineRequest { reason: reason.to_owned(), version: None }

@@ -2,9 +2,9 @@
 //! source, never the reverse.
 
 use super::support::{TestFileserver, ID, Origin, assert_connected, git, identity, pair, ref_snapshot};
-use crate::agent::storage;
-use crate::model::fleet::ObjectFormat::Sha1;
-use crate::model::wire::{CopyResponse, RpcErrorCode};
+use crate::storage;
+use trued_model::fleet::ObjectFormat::Sha1;
+use trued_model::wire::{CopyResponse, RpcErrorCode};
 use std::fs;
 use std::path::{Path, PathBuf};
 

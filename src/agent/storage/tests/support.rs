@@ -1,14 +1,14 @@
 //! Test fixtures: origin repositories created with git, and fileservers that serve the read routes
 //! directly from the storage functions.
 
-use crate::agent::storage;
-use crate::agent::git::Git;
-use crate::agent::layout::RootLayout;
-use crate::agent::store::{SourceReplica, ReplicaStore, OperationContext};
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::ObjectFormat;
-use crate::model::id::RepositoryId;
-use crate::model::wire::{
+use crate::storage;
+use crate::git::Git;
+use crate::layout::RootLayout;
+use crate::store::{SourceReplica, ReplicaStore, OperationContext};
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::ObjectFormat;
+use trued_model::id::RepositoryId;
+use trued_model::wire::{
     CopyResponse, ReplicaIdentity, ImportResponse, ImportRequest, Manifest, RpcError, RpcErrorCode, RepackResponse,
     ReplicateRequest, ResyncRequest, VerifyResponse,
 };
@@ -255,7 +255,7 @@ impl TestFileserver {
 
 fn store(root: &Path, name: &str) -> ReplicaStore {
     let git = Git::find(root).unwrap();
-    ReplicaStore::new(RootLayout::new(root), git, &crate::agent::testing::credentials("fleet", name), None).unwrap()
+    ReplicaStore::new(RootLayout::new(root), git, &crate::testing::credentials("fleet", name), None).unwrap()
 }
 
 /// Starts two fileservers: the first imports the origin, and the second replicates from the first.

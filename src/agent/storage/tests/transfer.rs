@@ -1,11 +1,11 @@
 //! Transfer tests: interrupted streams, concurrent pushes, cancellation, bandwidth and file access.
 
 use super::support::{TestFileserver, ID, Origin, assert_connected, git, identity, pair, ref_snapshot, try_git, operation_context};
-use crate::agent::storage;
-use crate::agent::store::{ReplicaStore, OperationContext};
-use crate::agent::testing::credentials;
-use crate::model::fleet::ObjectFormat::Sha1;
-use crate::model::wire::{RpcErrorCode, ReplicateRequest, ResyncRequest};
+use crate::storage;
+use crate::store::{ReplicaStore, OperationContext};
+use crate::testing::credentials;
+use trued_model::fleet::ObjectFormat::Sha1;
+use trued_model::wire::{RpcErrorCode, ReplicateRequest, ResyncRequest};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -66,7 +66,7 @@ async fn includes_push_made_during_transfer() {
     let pack =
         git(&origin.path, &["pack-objects", "-q", "--revs", "--stdout"], format!("{new_commit}\n").as_bytes());
     let (path, pushed) = (source.path(), std::sync::atomic::AtomicBool::new(false));
-    let progress = move |progress: crate::model::wire::OperationProgress| {
+    let progress = move |progress: trued_model::wire::OperationProgress| {
         if progress.phase == "checking packs" && !pushed.swap(true, Ordering::SeqCst) {
             git(&path, &["unpack-objects", "-q"], &pack);
             git(&path, &["update-ref", "refs/heads/more", &new_commit], b"");
@@ -101,7 +101,7 @@ async fn cancelled_transfer_installs_nothing() {
 async fn interrupt_transfer(source: &TestFileserver, target: &TestFileserver, after: i64) -> std::path::PathBuf {
     let cancel = CancellationToken::new();
     let stop = cancel.clone();
-    let progress = Arc::new(move |update: crate::model::wire::OperationProgress| {
+    let progress = Arc::new(move |update: trued_model::wire::OperationProgress| {
         if update.bytes >= after {
             stop.cancel();
         }
@@ -220,7 +220,7 @@ async fn existing_replica_blocks_replicate_but_not_rebuild() {
 #[tokio::test]
 async fn serves_only_object_files_and_tracks_pins() {
     let (source, _) = pair(&Origin::new(Sha1)).await;
-    let update = crate::clock::now();
+    let update = trued_runtime::clock::now();
     assert!(!storage::is_pinned(&source.store, ID, update), "the transfer should have released its pin");
     let manifest = storage::pin(&source.store, ID, storage::PinOwner::Reader).await.unwrap();
     assert!(storage::is_pinned(&source.store, ID, update));
@@ -266,7 +266,7 @@ async fn resync_fails_before_fetch_on_full_disk() {
     let error = storage::resync(&full, ID, &third.source(), &request, &operation_context()).await.unwrap_err();
     assert_eq!(error.code, RpcErrorCode::DiskFull, "{error}");
     assert_ne!(try_git(&target.path(), &["cat-file", "-e", &new_commit], b"").0, Some(0), "nothing should be fetched");
-    assert!(!storage::is_pinned(&third.store, ID, crate::clock::now()), "the source's pin should be released");
+    assert!(!storage::is_pinned(&third.store, ID, trued_runtime::clock::now()), "the source's pin should be released");
     let spacious = store_with_capacity(1024 * 1024 * 1024);
     let response = storage::resync(&spacious, ID, &third.source(), &request, &operation_context()).await.unwrap();
     assert!(!response.rebuilt && response.refs_changed == 1, "{response:?}");

@@ -3,19 +3,19 @@
 
 use super::super::files::GoalReloader;
 use super::ProcessContext;
-use crate::agent::layout::RootLayout;
-use crate::controller::removal_markers;
-use crate::fleet::AgentClient;
-use crate::http::sampler::MetricsSampler;
-use crate::http::state::SignImportHook;
-use crate::http::{self, ApiState, ApiHooks, ConfiguredLimits};
-use crate::model::fleet::Fileserver;
-use crate::model::grant::{Action, Endpoint, Credentials, Grant};
-use crate::model::id::RepositoryId;
-use crate::router::push;
-use crate::shutdown::Shutdown;
-use crate::telemetry::PushMetrics;
-use crate::telemetry::metrics::Metrics;
+use trued_agent::layout::RootLayout;
+use trued_controller::removal_markers;
+use trued_rpc::AgentClient;
+use trued_api::sampler::MetricsSampler;
+use trued_api::state::SignImportHook;
+use trued_api::{ApiState, ApiHooks, ConfiguredLimits};
+use trued_model::fleet::Fileserver;
+use trued_model::grant::{Action, Endpoint, Credentials, Grant};
+use trued_model::id::RepositoryId;
+use trued_router::push;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::PushMetrics;
+use trued_runtime::telemetry::metrics::Metrics;
 use anyhow::Context as _;
 use futures::FutureExt as _;
 use std::sync::{Arc, OnceLock};
@@ -34,7 +34,7 @@ impl ProcessContext {
             limits: ConfiguredLimits { repairs: self.repairs.clone(), in_flight: self.config.dispatch.in_flight },
             config_overrides: Arc::clone(&self.configured_overrides),
             hooks: self.hooks(self.import_signer(credentials)?, &Arc::new(self.push_coordinator(shutdown, credentials)?)),
-            auth: http::auth::AuthConfig {
+            auth: trued_api::auth::AuthConfig {
                 trusts_loopback: self.config.http.trusts_loopback,
                 secure: self.config.http.certificate.is_some(),
             },

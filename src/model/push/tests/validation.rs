@@ -1,7 +1,7 @@
 //! Tests of command validation.
 
 use super::*;
-use crate::model::push::CommandDecision::{Reject, Accept};
+use crate::push::CommandDecision::{Reject, Accept};
 use proptest::prelude::*;
 
 const CLIENT: CommandRules = CommandRules { atomic: false, by_server: false, format: ObjectFormat::Sha1 };

@@ -2,9 +2,9 @@
 
 use super::super::*;
 use super::{key, listing};
-use crate::model::fleet::{Intent, ObjectFormat, ReplicaState};
-use crate::model::id::{FileserverId, RackId};
-use crate::model::wire::push::Vote;
+use crate::fleet::{Intent, ObjectFormat, ReplicaState};
+use crate::id::{FileserverId, RackId};
+use crate::wire::push::Vote;
 use proptest::prelude::*;
 
 fn candidate(id: i64, rack: i64) -> VoterCandidate {

@@ -11,13 +11,13 @@
 //! line of output as the message. The hook fails closed: the push is rejected if the hook is
 //! unavailable or its output cannot be parsed, since truncated output might name any ref.
 
-use crate::config::PushConfig;
-use crate::fleet::PushedObjects;
-use crate::model::checksum::RefTarget;
-use crate::model::fleet::Repository;
-use crate::model::wire::push::{RefCommand, RefName};
-use crate::program::{self, Termination};
-use crate::router::push::commands::ReceivePackRequest;
+use trued_config::PushConfig;
+use trued_rpc::PushedObjects;
+use trued_model::checksum::RefTarget;
+use trued_model::fleet::Repository;
+use trued_model::wire::push::{RefCommand, RefName};
+use trued_runtime::subprocess::{self, Termination};
+use crate::push::commands::ReceivePackRequest;
 use anyhow::Context as _;
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -33,9 +33,9 @@ const MAX_REASON_CHARS: usize = 1_000;
 pub struct PreReceiveHook {
     kind: HookKind,
     /// Timeout for one run.
-    pub(in crate::router::push) timeout: Duration,
+    pub(in crate::push) timeout: Duration,
     /// Whether the hook needs access to the pushed objects.
-    pub(in crate::router::push) needs_objects: bool,
+    pub(in crate::push) needs_objects: bool,
 }
 
 #[derive(Debug)]
@@ -46,7 +46,7 @@ enum HookKind {
 
 /// The result of running the hook.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(in crate::router::push) enum HookResult {
+pub(in crate::push) enum HookResult {
     /// Accepted, except for the listed refs, each with its reason.
     Accepted(BTreeMap<RefName, String>),
     /// The whole push is rejected.
@@ -94,7 +94,7 @@ impl PreReceiveHook {
         let kind = if text.is_empty() {
             return Ok(None);
         } else if text.starts_with('/') {
-            program::check_executable(text).map_err(|reason| anyhow::anyhow!("push.policy: {reason}"))?;
+            subprocess::check_executable(text).map_err(|reason| anyhow::anyhow!("push.policy: {reason}"))?;
             HookKind::Program(text.to_owned(), reaper)
         } else {
             let url: Option<reqwest::Url> = text.parse().ok();
@@ -114,7 +114,7 @@ impl PreReceiveHook {
     }
 
     /// Runs the hook. `objects` tells it where to read the pushed objects.
-    pub(in crate::router::push) async fn check(
+    pub(in crate::push) async fn check(
         &self,
         repository: &Repository,
         pusher: &str,
@@ -142,11 +142,11 @@ impl PreReceiveHook {
     }
 
     async fn run_program(&self, path: &str, text: &[u8], request: &ReceivePackRequest, reaper: &TaskTracker) -> HookResult {
-        let path = match program::check_executable(path) {
+        let path = match subprocess::check_executable(path) {
             Ok(path) => path,
             Err(reason) => return unavailable(&reason),
         };
-        match program::run(&path, &[], text, self.timeout, reaper).await {
+        match subprocess::run(&path, &[], text, self.timeout, reaper).await {
             Ok(exit) => match exit.termination {
                 Termination::Exit(0) => match &exit.line {
                     Some(line) => parse_output(line, request),
@@ -231,8 +231,8 @@ fn hook_command(command: &RefCommand) -> HookCommand<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::model::fleet::ObjectFormat;
-    use crate::model::id::RepositoryId;
+    use trued_model::fleet::ObjectFormat;
+    use trued_model::id::RepositoryId;
     use axum::Router;
     use axum::http::StatusCode;
     use axum::routing::post;
@@ -352,7 +352,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let pid = dir.path().join("pid");
         let stubborn = format!("trap '' TERM; echo $$ > {}; while :; do sleep 0.1; done", pid.display());
-        let tasks = crate::shutdown::Shutdown::new();
+        let tasks = trued_runtime::shutdown::Shutdown::new();
         let hook = PreReceiveHook::from_config(&config(&script(&dir, &stubborn)), tasks.tasks()).unwrap().unwrap();
         let (repository, request) = (repository(), request());
         let started = async {
@@ -386,7 +386,7 @@ mod tests {
             );
         let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
         let address = listener.local_addr().unwrap();
-        let tasks = crate::shutdown::Shutdown::new();
+        let tasks = trued_runtime::shutdown::Shutdown::new();
         tasks.spawn_once(async move { axum::serve(listener, routes).await.unwrap() });
         let at = |path: &str| format!("http://{address}/{path}");
         assert_eq!(run_hook(&at("yes")).await, accepted_except(&[]));

@@ -1,7 +1,7 @@
 //! The fake agent's catch-up endpoint, including a simulated hung disk.
 
 use super::{FakeAgent, grant, done_line, reject, checksum_of};
-use crate::model::wire::{CopyResponse, StreamMessage, OperationProgress, RpcErrorCode};
+use trued_model::wire::{CopyResponse, StreamMessage, OperationProgress, RpcErrorCode};
 use axum::body::{Body, Bytes};
 use axum::extract::State;
 use axum::http::HeaderMap;

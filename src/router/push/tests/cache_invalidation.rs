@@ -1,17 +1,17 @@
 //! Tests that pushes invalidate the route cache.
 
 use super::*;
-use crate::database::fileservers::{HealthAssessment, record_assessments};
-use crate::model::fleet::Health;
-use crate::router::route_cache::{GitRequestTarget, RouteCache};
-use crate::telemetry::metrics::Metrics;
+use trued_db::fileservers::{HealthAssessment, record_assessments};
+use trued_model::fleet::Health;
+use crate::route_cache::{GitRequestTarget, RouteCache};
+use trued_runtime::telemetry::metrics::Metrics;
 use tokio::time::Instant;
 
 /// Attaches a warm route cache to the fleet's push coordinator. Returns it with the repository's
 /// request target.
 async fn route_cache(fleet: &TestFleet) -> (Arc<RouteCache>, GitRequestTarget) {
     let (_, metrics) = Metrics::with_router();
-    let route_cache = RouteCache::new(fleet.db().clone(), &crate::router::tests::settings(), Arc::new(metrics));
+    let route_cache = RouteCache::new(fleet.db().clone(), &crate::tests::settings(), Arc::new(metrics));
     let (route_cache, target) = (Arc::new(route_cache), GitRequestTarget::parse("/a/b.git/git-upload-pack", None).unwrap());
     fleet.coordinator.route_cache.set(Arc::clone(&route_cache)).unwrap();
     assert!(route_cache.resolve(&target).await.unwrap().is_some());

@@ -1,8 +1,8 @@
 //! Push tests that use the real git client and check its output and exit status.
 
 use super::*;
-use crate::body::ByteStream;
-use crate::router::push::PushCoordinator;
+use trued_runtime::body::ByteStream;
+use crate::push::PushCoordinator;
 use axum::Router;
 use axum::body::Body;
 use axum::extract::{Request, State};

@@ -1,9 +1,9 @@
 //! Tests that pushes update and use the router's failure detector.
 
 use super::*;
-use crate::router::detector::{RequestOutcome, FAILURE_THRESHOLD, LocalHealth};
-use crate::router::health_tracker::HealthTracker;
-use crate::telemetry::metrics::Metrics;
+use crate::detector::{RequestOutcome, FAILURE_THRESHOLD, LocalHealth};
+use crate::health_tracker::HealthTracker;
+use trued_runtime::telemetry::metrics::Metrics;
 use tokio::time::Instant;
 
 fn health_tracker(fleet: &TestFleet) -> Arc<HealthTracker> {

@@ -1,8 +1,8 @@
 //! Tests of the pre-receive hook with symbolic refs.
 
 use super::*;
-use crate::config::PushConfig;
-use crate::router::push::PreReceiveHook;
+use trued_config::PushConfig;
+use crate::push::PreReceiveHook;
 use std::os::unix::fs::PermissionsExt as _;
 use tokio_util::task::TaskTracker;
 

@@ -1,11 +1,11 @@
 //! Push recovery tests against a real database and in-memory agents.
 
 use super::*;
-use crate::database::history::{self, HistoryTable};
-use crate::database::pushes::PushHandle;
-use crate::database::repairs;
-use crate::repair::library;
-use crate::settle::{AdoptionOutcome, RecoveryTimeouts, RecoveryOutcome, PushRecovery, adopt};
+use trued_db::history::{self, HistoryTable};
+use trued_db::pushes::PushHandle;
+use trued_db::repairs;
+use trued_planner::library;
+use trued_replication::push_recovery::{AdoptionOutcome, RecoveryTimeouts, RecoveryOutcome, PushRecovery, adopt};
 
 async fn recover(fleet: &TestFleet) -> RecoveryOutcome {
     let (database, agents) = (fleet.db(), &fleet.coordinator.agents);
@@ -41,7 +41,7 @@ on_each_engine! {
         assert_eq!(fleet.current_repository().await.version, 1);
         fleet.disks.lock().unwrap().faults = ["fs-1 fence refused".to_owned()].into();
         let expire = "UPDATE pushes SET lease_until = 1";
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(expire).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(expire).execute(p).await.map(drop)).unwrap();
         assert_eq!(recover(&fleet).await, RecoveryOutcome::Committed);
         assert_eq!(fleet.in_sync().await, [false, true, true]);
         assert_eq!(fleet.ref_on_replicas("refs/heads/main"), [Some('a'), Some('b'), Some('b')]);
@@ -97,7 +97,7 @@ on_each_engine! {
         assert!(matches!(&outcome, RecoveryOutcome::Pending(reason) if reason.contains("1 of the 2 replicas")), "{outcome:?}");
         // The lease is no longer renewed. Once it expires, the next caller resumes recovery.
         let expire = "UPDATE pushes SET lease_until = 1";
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(expire).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(expire).execute(p).await.map(drop)).unwrap();
         fleet.disks.lock().unwrap().faults.clear();
         assert_eq!(recover(&fleet).await, RecoveryOutcome::Committed);
         assert_eq!(fleet.ref_on_replicas("refs/heads/main"), [Some('b'); 3]);
@@ -137,7 +137,7 @@ on_each_engine! {
         let id = fleet.repository.id;
         pushes::request_adoption(fleet.db(), id, fleet.ids[2]).await.unwrap();
         let earlier = "UPDATE adoptions SET wished_at = wished_at - 1000";
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(earlier).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(earlier).execute(p).await.map(drop)).unwrap();
         let output = push(&fleet, &[(oid('a'), oid('b'), "refs/heads/main")]).await;
         assert_eq!(output, ["unpack ok", "ok refs/heads/main"]);
         let pruned = history::prune(fleet.db(), HistoryTable::Pushes, i64::MAX, 9).await.unwrap();
@@ -151,7 +151,7 @@ on_each_engine! {
         // A new request postdates the push, even if the clock has since stepped backwards.
         pushes::request_adoption(fleet.db(), id, fleet.ids[2]).await.unwrap();
         let ahead = "UPDATE pushes SET closed_at = closed_at + 3600000";
-        crate::database::on_writer!(fleet.db(), p => sqlx::query(ahead).execute(p).await.map(drop)).unwrap();
+        trued_db::with_pool!(fleet.db(), p => sqlx::query(ahead).execute(p).await.map(drop)).unwrap();
         assert!(matches!(adopt(&recovery, id, fleet.ids[2]).await.unwrap(), AdoptionOutcome::Done { .. }));
     }
 

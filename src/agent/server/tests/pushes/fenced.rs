@@ -1,7 +1,7 @@
 //! Tests for push fences, including across restarts, and for resyncing during push recovery.
 
 use super::*;
-use crate::model::wire::{CopyResponse, ReplicateRequest, ResyncRequest};
+use trued_model::wire::{CopyResponse, ReplicateRequest, ResyncRequest};
 
 fn create_branch(fixture: &PushFixture) -> Vec<Change> {
     vec![change("refs/heads/new", None, Some(&fixture.tip()))]

@@ -221,7 +221,7 @@ async fn repack_releases_pins_of_stale_epochs() {
         let source = Some(Endpoint { name: "alpha".to_owned(), url: String::new() });
         let transfer_grant = Grant { epoch: Some(epoch), source, ..grant(Role::Worker, action, Some(ID), "beta") };
         let manifest = fixture.send(Method::POST, "/v1/repositories/7/hold", &transfer_grant, Vec::new()).await;
-        let manifest: crate::model::wire::Manifest = manifest.json().await.unwrap();
+        let manifest: trued_model::wire::Manifest = manifest.json().await.unwrap();
         let (ingest, ..) = prepared(&fixture, 3).await;
         assert!(fixture.finish(&ingest, 3, true).await.unwrap().committed);
         let repair = Grant { epoch: Some(7), ..grant(Role::Worker, Action::Repair, Some(ID), "alpha") };

@@ -273,7 +273,7 @@ async fn applies_configured_fsck_severities() {
     ] {
         let options = AgentOptions { fsck: fsck.to_owned(), ..options(root.path()) };
         let error =
-            crate::agent::run(options, CancellationToken::new(), |_| {}).await.unwrap_err().to_string();
+            crate::run(options, CancellationToken::new(), |_| {}).await.unwrap_err().to_string();
         assert!(error.starts_with("agent.fsck") && error.contains(expected), "{error}");
     }
     let lenient =

@@ -4,7 +4,7 @@
 //! The agent under test is this test binary, run as a child process.
 
 use super::*;
-use crate::model::wire::{RepackResponse, VerifyResponse};
+use trued_model::wire::{RepackResponse, VerifyResponse};
 use std::process::Child;
 
 const ROOT: &str = "TRUED_TEST_AGENT_ROOT";
@@ -37,7 +37,7 @@ impl ChildAgent {
     /// Starts the agent through the given command, which may trace it.
     async fn run(mut program: Command, fixture: &PushFixture, points: &Path, address_file: &Path) -> Self {
         let child = program
-            .args(["--ignored", "--exact", "agent::server::tests::pushes::killed::agent_to_be_killed"])
+            .args(["--ignored", "--exact", "server::tests::pushes::killed::agent_to_be_killed"])
             .env(ROOT, fixture.root.path())
             .env("TRUED_TEST_POINTS", points)
             .stdout(Stdio::null())

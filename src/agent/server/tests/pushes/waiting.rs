@@ -1,7 +1,7 @@
 //! Tests for repacking while a push waits with staged objects, possibly for a dead router.
 
 use super::*;
-use crate::model::wire::RepackResponse;
+use trued_model::wire::RepackResponse;
 
 /// Creates a replica with two packs and branch `side` at the tip, using the given pin timeout.
 async fn in_two_packs(pin_timeout: Duration) -> (PushFixture, String) {

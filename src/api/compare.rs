@@ -1,0 +1,108 @@
+//! Endpoint that compares a streamed ref list with a repository by checksum. Nothing is stored.
+
+use super::populate::BODY_IDLE_TIMEOUT;
+use super::error::{ApiResult, ApiError};
+use super::types::CompareResponse;
+use super::state::ApiState;
+use trued_runtime::body::with_idle_timeout;
+use trued_db::repositories;
+use trued_model::checksum::{Checksum, ChecksumKey, ChecksumBuilder, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use axum::Json;
+use axum::body::Body;
+use axum::extract::{Path, Query, State};
+use futures::StreamExt as _;
+use serde::Deserialize;
+use utoipa::ToSchema;
+
+/// Maximum length in bytes of a line (a ref name and its target).
+const MAX_LINE_BYTES: usize = 16 * 1024;
+
+/// Query parameters of a comparison: the object format of the ref list.
+#[derive(Debug, Clone, Copy, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct CompareQuery {
+    object_format: ObjectFormat,
+}
+
+/// `POST /api/v1/repositories/{name}/compare?object_format=`: the body is HEAD and the refs in the
+/// `model::wire` format.
+///
+/// # Errors
+/// Fails if a line is malformed, or on a database error.
+pub async fn compare(
+    State(api): State<ApiState>,
+    Path(name): Path<String>,
+    Query(query): Query<CompareQuery>,
+    body: Body,
+) -> ApiResult<CompareResponse> {
+    // Read the whole body first. Responding early closes the connection that the client reuses for
+    // its next request.
+    let checksum = checksum_ref_list(&api.checksum_key, query.object_format, body).await?;
+    let Some(repository) = repositories::by_name(&api.db, &name).await? else {
+        return Ok(Json(CompareResponse::default()));
+    };
+    let object_format = Some(repository.object_format);
+    let same = repository.object_format == query.object_format && repository.checksum == Some(checksum);
+    let is_empty = !same && (api.hooks.is_empty)(repository.id).await.map_err(ApiError::refused)?;
+    Ok(Json(CompareResponse { exists: true, same, is_empty, object_format }))
+}
+
+async fn checksum_ref_list(key: &ChecksumKey, format: ObjectFormat, body: Body) -> Result<Checksum, ApiError> {
+    let mut builder = ChecksumBuilder::new(key, format);
+    let mut chunks = with_idle_timeout(body.into_data_stream(), BODY_IDLE_TIMEOUT);
+    let mut line: Vec<u8> = Vec::new();
+    while let Some(chunk) = chunks.next().await {
+        let chunk = chunk.map_err(|error| ApiError::bad_request(format!("cannot read the ref list: {error}")))?;
+        for byte in chunk {
+            if byte == b'\n' {
+                add_line(&mut builder, &line)?;
+                line.clear();
+            } else if line.len() < MAX_LINE_BYTES {
+                line.push(byte);
+            } else {
+                return Err(ApiError::bad_request("a line of the ref list is too long"));
+            }
+        }
+    }
+    if line.is_empty() { Ok(builder.finish()) } else { Err(ApiError::bad_request("the ref list ends in the middle of a line")) }
+}
+
+fn add_line(builder: &mut ChecksumBuilder, line: &[u8]) -> Result<(), ApiError> {
+    let malformed = || ApiError::bad_request("a line of the ref list is malformed");
+    if let Some(head) = line.strip_prefix(b"HEAD ") {
+        builder.add_head(&parse_target(head).ok_or_else(malformed)?);
+        return Ok(());
+    }
+    let space = line.iter().position(|byte| *byte == b' ').ok_or_else(malformed)?;
+    builder.add_ref(&line[space + 1..], &parse_target(&line[..space]).ok_or_else(malformed)?);
+    Ok(())
+}
+
+fn parse_target(text: &[u8]) -> Option<RefTarget> {
+    let text = std::str::from_utf8(text).ok()?;
+    Some(match text.strip_prefix("ref:") {
+        Some(to) => RefTarget::Symbolic(to.to_owned()),
+        None => RefTarget::Object(text.to_owned()),
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn streamed_checksum_matches_agent_checksum() {
+        let key = ChecksumKey { id: 1, secret: [9; 32] };
+        let oid = "ab".repeat(20);
+        let mut builder = ChecksumBuilder::new(&key, ObjectFormat::Sha1);
+        builder.add_head(&RefTarget::Symbolic("refs/heads/main".into()));
+        builder.add_ref(b"refs/heads/\xff odd", &RefTarget::Object(oid.clone()));
+        builder.add_ref(b"refs/x", &RefTarget::Symbolic("refs/heads/main".into()));
+        let mut text = format!("HEAD ref:refs/heads/main\n{oid} refs/heads/").into_bytes();
+        text.extend_from_slice(b"\xff odd\nref:refs/heads/main refs/x\n");
+        let found = checksum_ref_list(&key, ObjectFormat::Sha1, Body::from(text)).await.unwrap();
+        assert_eq!(found, builder.finish());
+        assert!(checksum_ref_list(&key, ObjectFormat::Sha1, Body::from("HEAD x")).await.is_err());
+    }
+}

@@ -1,0 +1,74 @@
+//! Liveness, readiness, fleet health and metrics endpoints for probes and scrapers.
+
+use super::error::ApiError;
+use super::types::FleetStatus;
+use super::state::ApiState;
+use trued_db::SchemaState;
+use trued_runtime::telemetry::metrics::classic;
+use axum::extract::{RawQuery, State};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use std::fmt::Write as _;
+
+/// Liveness probe. Always succeeds.
+pub async fn livez() -> &'static str {
+    "ok\n"
+}
+
+/// Readiness probe.
+///
+/// # Errors
+/// Fails if the process is shutting down, the database is unavailable or the schema is
+/// incompatible.
+pub async fn readyz(State(api): State<ApiState>) -> Result<&'static str, ApiError> {
+    if api.shutdown_requested.is_cancelled() {
+        return Err(ApiError::unavailable("the process is shutting down"));
+    }
+    if let Some(error) = api.db.health().problem() {
+        return Err(ApiError::unavailable(error));
+    }
+    match api.db.schema().await? {
+        SchemaState::Current | SchemaState::Ahead { .. } => Ok("ok\n"),
+        SchemaState::Behind(count) => Err(ApiError::unavailable(format!("{count} migrations are pending"))),
+        SchemaState::Incompatible { found, known } => {
+            Err(ApiError::unavailable(format!("the schema is at version {found}, but this binary supports {known}")))
+        }
+    }
+}
+
+/// Fleet health: 503 if data is at risk, otherwise 200. `?verbose` adds one line per code.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn healthz(State(api): State<ApiState>, RawQuery(query): RawQuery) -> Result<Response, ApiError> {
+    let FleetStatus { health, .. } = super::status::read(&api).await?;
+    let code = if health.level == "HEALTH_ERR" { StatusCode::SERVICE_UNAVAILABLE } else { StatusCode::OK };
+    let mut text = format!("{}\n", health.level);
+    if query.is_some_and(|query| query.split('&').any(|item| item.starts_with("verbose"))) {
+        for item in health.details {
+            let _ = writeln!(text, "{}: {} ({})", item.code, item.message, item.hint);
+        }
+        for item in health.muted {
+            let _ = writeln!(text, "{}: muted by {}: {}", item.code, item.by, item.reason);
+        }
+    }
+    Ok((code, text).into_response())
+}
+
+/// Returns all metrics in the OpenMetrics format if requested, otherwise in the Prometheus text
+/// format.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn metrics(State(api): State<ApiState>, headers: HeaderMap) -> Result<Response, ApiError> {
+    Ok(metrics_response(&headers, api.sampler.text(&api).await?))
+}
+
+/// Encodes metrics in the format selected by the `Accept` header.
+pub fn metrics_response(headers: &HeaderMap, text: String) -> Response {
+    let accept = headers.get(header::ACCEPT).and_then(|value| value.to_str().ok()).unwrap_or_default();
+    if classic::accepts_openmetrics(accept) {
+        return ([(header::CONTENT_TYPE, classic::OPENMETRICS_CONTENT_TYPE)], text).into_response();
+    }
+    ([(header::CONTENT_TYPE, classic::CLASSIC_CONTENT_TYPE)], classic::classic(&text)).into_response()
+}

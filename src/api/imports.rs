@@ -1,0 +1,315 @@
+//! Import endpoints. A plan issues grants; one transaction creates the repository once a quorum of
+//! agents has signed receipts.
+//!
+//! The CLI sends the content directly to the agents, never through the API.
+
+use super::fileservers::with_audit;
+use super::error::{ApiResult, ApiError};
+use super::repositories::check_replication_factor;
+use super::types::{ChangeResponse, FinishImportRequest, ImportTarget, ImportPlan, PlanImportRequest, RepositoryDetails};
+use super::state::ApiState;
+use trued_runtime::clock;
+use trued_db::{Database, fileservers, components, repositories};
+use trued_model::Millis;
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{Fileserver, Health, Intent, MAX_REPOSITORY_NAME_LEN, is_repository_name, quorum};
+use trued_model::grant::{Endpoint, Component, Receipt, Role, SignedReceipt};
+use trued_model::id::{FileserverId, RepositoryId};
+use crate::auth::Authenticated;
+use trued_model::operator::Operator;
+use trued_planner::placement;
+use trued_planner::view::FleetView;
+use axum::Json;
+use axum::extract::{Path, State};
+use std::collections::{BTreeMap, BTreeSet};
+
+/// Base lifetime of import grants. Covers indexing and the connectivity check after the upload.
+const BASE_GRANT_TTL: Millis = 24 * 3_600_000;
+/// Slowest supported upload bandwidth in bytes per millisecond (2 Mbit/s). Extends the grant
+/// lifetime by size.
+const MIN_BYTES_PER_MS: i64 = 250;
+
+/// `POST /api/v1/imports`: selects fileservers and signs a grant for each. For an import in
+/// progress, returns the existing plan with unavailable or full fileservers replaced.
+///
+/// # Errors
+/// Fails if the name is invalid or taken, if fewer than a quorum of replicas can be placed, or on a
+/// database error.
+pub async fn plan(State(api): State<ApiState>, operator: Authenticated, Json(request): Json<PlanImportRequest>) -> ApiResult<ImportPlan> {
+    check_repository_name(&request.name)?;
+    check_replication_factor(request.replication_factor)?;
+    if repositories::by_name(&api.db, &request.name).await?.is_some() {
+        return Err(ApiError::refused(format!("repository {:?} already exists", request.name)));
+    }
+    let all = fileservers::all(&api.db).await?;
+    let chosen = choose_fileservers(&api, &all, &request, Vec::new())?;
+    if request.dry_run {
+        return Ok(Json(build_plan(&api, RepositoryId(0), &request, &all, &chosen)));
+    }
+    let db = audited_db(&api, &operator, &request, &all, &chosen);
+    let import =
+        repositories::plan_import(&db, &request.name, request.object_format, request.replication_factor, request.bytes, &chosen).await?;
+    if import.object_format != request.object_format {
+        return Err(ApiError::refused(format!(
+            "an import of {:?} with object format {} is in progress",
+            request.name, import.object_format
+        )));
+    }
+    let request = PlanImportRequest { replication_factor: import.replication_factor, ..request };
+    let planned = import.fileservers.len();
+    let mut placements = import.fileservers;
+    placements.retain(|id| is_usable(&all, &request.full, *id));
+    if placements.len() < planned {
+        // Keep the usable fileservers: they may already have all the data.
+        placements = choose_fileservers(&api, &all, &request, placements)?;
+        let db = audited_db(&api, &operator, &request, &all, &placements);
+        repositories::replan_import(&db, import.id, &placements).await?;
+    }
+    Ok(Json(build_plan(&api, import.id, &request, &all, &placements)))
+}
+
+/// Selects fileservers for all replicas, including those already chosen and excluding those
+/// reported full.
+fn choose_fileservers(
+    api: &ApiState,
+    all: &[Fileserver],
+    request: &PlanImportRequest,
+    retained: Vec<FileserverId>,
+) -> Result<Vec<FileserverId>, ApiError> {
+    let candidates = all.iter().filter(|fileserver| !request.full.contains(&fileserver.name));
+    let view = FleetView {
+        fileservers: candidates.map(|fileserver| (fileserver.id, fileserver.clone())).collect(),
+        fill_limit: api.max_utilization,
+        ..FleetView::default()
+    };
+    // Randomness only breaks ties, so the name and the time are a sufficient seed.
+    let seed = blake3::hash(format!("{}\0{}", request.name, clock::now()).as_bytes());
+    let seed = seed.as_bytes().iter().take(8).fold(0_u64, |seed, byte| seed << 8 | u64::from(*byte));
+    let chosen = placement::complete_placement(&view, retained, request.replication_factor, request.bytes, seed);
+    let needed = quorum(request.replication_factor);
+    if u32::try_from(chosen.len()).unwrap_or(u32::MAX) < needed {
+        let why = placement::explain_shortfall(&view, &chosen, request.bytes);
+        let why = why.map_or_else(String::new, |why| format!(": {why}"));
+        return Err(ApiError::refused(format!(
+            "only {} of {} replicas of {} can be placed, {needed} are required{why}",
+            chosen.len(),
+            request.replication_factor,
+            request.name
+        ))
+        .hint("`trued fileserver list` shows which fileservers are serving, online and have free space"));
+    }
+    Ok(chosen)
+}
+
+/// Returns a database handle that audits the plan with its fileservers.
+fn audited_db(
+    api: &ApiState,
+    operator: &Operator,
+    request: &PlanImportRequest,
+    all: &[Fileserver],
+    placements: &[FileserverId],
+) -> Database {
+    let chosen = all.iter().filter(|fileserver| placements.contains(&fileserver.id));
+    let names: Vec<_> = chosen.map(|fileserver| fileserver.name.as_str()).collect();
+    let detail = serde_json::json!({ "wanted": request.replication_factor, "fileservers": names });
+    with_audit(api, operator, "repo.plan-import", &request.name, None, detail)
+}
+
+/// Whether an import can continue on a planned fileserver. Ignores free space, which the import
+/// itself may have used.
+fn is_usable(all: &[Fileserver], full: &[String], placement_id: FileserverId) -> bool {
+    all.iter().any(|fileserver| {
+        fileserver.id == placement_id
+            && fileserver.health == Health::Online
+            && fileserver.intent == Intent::Serve
+            && !full.contains(&fileserver.name)
+    })
+}
+
+fn build_plan(
+    api: &ApiState,
+    id: RepositoryId,
+    request: &PlanImportRequest,
+    all: &[Fileserver],
+    placements: &[FileserverId],
+) -> ImportPlan {
+    let expires = clock::now() + grant_ttl(request.bytes);
+    let copies = placements.iter().filter_map(|placement_id| all.iter().find(|fileserver| fileserver.id == *placement_id)).map(|fileserver| {
+        let grant = if id.0 == 0 { String::new() } else { (api.hooks.sign_import)(id, fileserver, expires) };
+        let to = Endpoint { name: fileserver.name.clone(), url: fileserver.url.clone() };
+        ImportTarget { to, rack: fileserver.rack.clone(), grant }
+    });
+    ImportPlan {
+        id,
+        name: request.name.clone(),
+        replication_factor: request.replication_factor,
+        quorum: quorum(request.replication_factor),
+        replicas: copies.collect(),
+    }
+}
+
+/// Returns the grant lifetime for an import of the given size.
+fn grant_ttl(bytes: i64) -> Millis {
+    BASE_GRANT_TTL + bytes.max(0) / MIN_BYTES_PER_MS
+}
+
+/// `POST /api/v1/imports/{id}/finish`: verifies the agents' receipts and creates the repository if
+/// a quorum has the same checksum. Skips fileservers drained since planning, because the drain may
+/// already have been reported complete.
+///
+/// # Errors
+/// Fails if the import does not exist, a receipt is invalid, no quorum agrees, or on a database
+/// error.
+pub async fn finish(
+    State(api): State<ApiState>,
+    operator: Authenticated,
+    Path(id): Path<i64>,
+    Json(request): Json<FinishImportRequest>,
+) -> ApiResult<RepositoryDetails> {
+    let id = RepositoryId(id);
+    let import = repositories::import(&api.db, id)
+        .await?
+        .ok_or_else(|| ApiError::not_found(format!("no import with ID {id} is in progress")))?;
+    let parts = components::list(&api.db).await?;
+    let all = fileservers::all(&api.db).await?;
+    let mut holders: BTreeMap<FileserverId, Receipt> = BTreeMap::new();
+    let mut drained = BTreeSet::new();
+    for signed in &request.receipts {
+        let receipt = verify_receipt(&api, signed, id, &parts)?;
+        let holder = all.iter().find(|fileserver| fileserver.name == receipt.fileserver);
+        let holder = holder.filter(|fileserver| import.fileservers.contains(&fileserver.id)).ok_or_else(|| {
+            ApiError::refused(format!("{} is not a fileserver of this import", receipt.fileserver))
+        })?;
+        if holder.intent == Intent::Serve {
+            holders.insert(holder.id, receipt);
+        } else {
+            drained.insert(format!("{} is set to {}", holder.name, holder.intent));
+        }
+    }
+    let outcome = find_quorum(&holders, quorum(import.replication_factor));
+    let (checksum, agreeing) = outcome.map_err(|problem| with_skipped_fileservers(problem, drained))?;
+    let detail = serde_json::json!({ "copies": agreeing.len(), "wanted": import.replication_factor });
+    let db = with_audit(&api, &operator, "repo.import", &import.name, request.reason.as_deref(), detail);
+    let repository = repositories::finish_import(&db, id, &checksum, &agreeing).await?;
+    Ok(Json(super::repositories::details(&api, repository).await?))
+}
+
+/// `POST /api/v1/imports/{id}/abandon`: discards an unfinished import.
+///
+/// # Errors
+/// Fails if the import does not exist, or on a database error.
+pub async fn abandon(State(api): State<ApiState>, operator: Authenticated, Path(id): Path<i64>) -> ApiResult<ChangeResponse> {
+    let id = RepositoryId(id);
+    let import = repositories::import(&api.db, id)
+        .await?
+        .ok_or_else(|| ApiError::not_found(format!("no import with ID {id} is in progress")))?;
+    let detail = serde_json::json!({ "id": id });
+    let db = with_audit(&api, &operator, "repo.abandon-import", &import.name, None, detail);
+    repositories::abandon_import(&db, id).await?;
+    Ok(Json(ChangeResponse { message: format!("import of {} abandoned", import.name), changed: true }))
+}
+
+fn verify_receipt(api: &ApiState, signed: &SignedReceipt, id: RepositoryId, parts: &[Component]) -> Result<Receipt, ApiError> {
+    let key_of = |name: &str| parts.iter().find(|part| part.id == name && part.role == Role::Agent)?.key();
+    let receipt = signed.verify(key_of).map_err(|error| ApiError::refused(format!("invalid receipt: {error}")))?;
+    if receipt.fleet != api.fleet || receipt.repository != id {
+        return Err(ApiError::refused("a receipt belongs to another repository or fleet"));
+    }
+    Ok(receipt)
+}
+
+/// Returns the checksum that a quorum agrees on, and the agreeing fileservers with their replica
+/// sizes.
+fn find_quorum(
+    holders: &BTreeMap<FileserverId, Receipt>,
+    quorum: u32,
+) -> Result<(Checksum, Vec<(FileserverId, i64)>), ApiError> {
+    let with = |checksum: &Checksum| -> Vec<_> {
+        let same = holders.iter().filter(|(_, receipt)| receipt.checksum == *checksum);
+        same.map(|(id, receipt)| (*id, receipt.bytes)).collect()
+    };
+    let best = holders
+        .values()
+        .map(|receipt| (receipt.checksum, with(&receipt.checksum)))
+        .max_by_key(|(_, holders)| holders.len());
+    match best {
+        Some((checksum, same)) if u32::try_from(same.len()).is_ok_and(|count| count >= quorum) => {
+            Ok((checksum, same))
+        }
+        best => Err(ApiError::refused(format!(
+            "only {} of {quorum} required replicas agree",
+            best.map_or(0, |(_, same)| same.len())
+        ))),
+    }
+}
+
+/// Adds the skipped fileservers to a no-quorum error.
+fn with_skipped_fileservers(problem: ApiError, drained: BTreeSet<String>) -> ApiError {
+    if drained.is_empty() {
+        return problem;
+    }
+    let drained = drained.into_iter().collect::<Vec<_>>().join(", ");
+    ApiError::refused(format!("{}: {drained}", problem.message))
+        .hint("run the import again to select other fileservers")
+}
+
+/// Validates a repository name.
+///
+/// # Errors
+/// Fails if the name is invalid.
+pub fn check_repository_name(name: &str) -> Result<(), ApiError> {
+    if !is_repository_name(name) {
+        return Err(ApiError::bad_request(format!(
+            "invalid repository name {name:?}: it must not have an empty, '.' or '..' segment, contain '@' or control characters, be a bare number, or exceed {MAX_REPOSITORY_NAME_LEN} bytes"
+        )));
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn receipt(sum: u8) -> Receipt {
+        Receipt {
+            fleet: "f".into(),
+            fileserver: "fs".into(),
+            repository: RepositoryId(1),
+            checksum: Checksum { key: 1, sum: [sum; 32] },
+            bytes: 10,
+            at: 0,
+        }
+    }
+
+    // Regression test: grants expired during the upload, so agents rejected the import and the next
+    // run started over.
+    #[test]
+    fn grants_outlast_slow_large_upload() {
+        let (bytes, ten_megabits): (i64, i64) = (200 << 30, 1_250);
+        let upload_ms = bytes / ten_megabits;
+        assert!(upload_ms > BASE_GRANT_TTL && grant_ttl(bytes) > upload_ms + BASE_GRANT_TTL / 2);
+        assert_eq!(grant_ttl(-1), BASE_GRANT_TTL);
+    }
+
+    #[test]
+    fn quorum_requires_matching_checksums() {
+        let holders = |sums: &[u8]| -> BTreeMap<_, _> {
+            sums.iter().zip(1..).map(|(sum, id)| (FileserverId(id), receipt(*sum))).collect()
+        };
+        let (checksum, same) = find_quorum(&holders(&[7, 8, 7]), 2).unwrap();
+        assert_eq!((checksum.sum[0], same), (7, vec![(FileserverId(1), 10), (FileserverId(3), 10)]));
+        assert!(find_quorum(&holders(&[7, 8, 9]), 2).is_err());
+        assert!(find_quorum(&holders(&[7]), 2).is_err());
+        assert!(find_quorum(&holders(&[]), 1).is_err());
+    }
+
+    #[test]
+    fn rejects_ambiguous_repository_names() {
+        for good in ["trued", "group/sub/repo", "Ünïcode", "a.b-c_d"] {
+            assert!(check_repository_name(good).is_ok(), "{good}");
+        }
+        for bad in ["", "/a", "a/", "a//b", "../a", "a/..", "12", "a\nb", "a@fs-1"] {
+            assert!(check_repository_name(bad).is_err(), "{bad}");
+        }
+    }
+}

@@ -1,0 +1,136 @@
+//! Binds and serves the HTTP listeners. The API needs a certificate to listen beyond loopback, so
+//! that tokens are never sent in clear text. Worker and router status endpoints have no
+//! authentication and stay on loopback.
+//!
+//! Callers pass the source of the address (a flag, variable or config line) for use in error
+//! messages.
+
+use super::state::ApiState;
+use trued_runtime::listener::{self, ListenerLimits};
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::tls::ServerCertificate;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+
+/// Connection limits of the API listener.
+const CONNECTION_LIMITS: ListenerLimits = ListenerLimits { connections: 1_024, send_timeout: Duration::from_mins(1) };
+
+/// Failure to bind a listen address.
+#[derive(Debug, thiserror::Error)]
+pub enum ListenError {
+    /// An unauthenticated endpoint was given a non-loopback address.
+    #[error(
+        "{given} is set to {address}, but these endpoints have no authentication and must listen on loopback"
+    )]
+    NotLoopback {
+        /// The listen address.
+        address: SocketAddr,
+        /// The flag, variable or config key that supplied the address.
+        given: String,
+    },
+    /// The API was given a non-loopback address without TLS.
+    #[error(
+        "{given} is set to {address}, which is not loopback: this requires http.certificate and http.certificate_key so that tokens are encrypted"
+    )]
+    NoCertificate {
+        /// The listen address.
+        address: SocketAddr,
+        /// The flag, variable or config key that supplied the address.
+        given: String,
+    },
+    /// Another process is using the port.
+    #[error("{address} is already in use; set another address with {given}")]
+    InUse {
+        /// The listen address.
+        address: SocketAddr,
+        /// The flag, variable or config key that supplied the address.
+        given: String,
+    },
+    /// The operating system rejected the bind.
+    #[error("cannot listen on {address} (from {given}): {why}")]
+    Refused {
+        /// The listen address.
+        address: SocketAddr,
+        /// The flag, variable or config key that supplied the address.
+        given: String,
+        /// The operating system's error.
+        why: std::io::Error,
+    },
+}
+
+/// Binds a loopback address.
+///
+/// # Errors
+/// See [`ListenError`].
+pub async fn bind(address: SocketAddr, given: &str) -> Result<TcpListener, ListenError> {
+    if !address.ip().is_loopback() {
+        return Err(ListenError::NotLoopback { address, given: given.to_owned() });
+    }
+    bind_anywhere(address, given).await
+}
+
+/// Binds the API address. A non-loopback address requires TLS.
+///
+/// # Errors
+/// See [`ListenError`].
+pub async fn bind_api(
+    address: SocketAddr,
+    given: &str,
+    has_tls: bool,
+) -> Result<TcpListener, ListenError> {
+    if !(has_tls || address.ip().is_loopback()) {
+        return Err(ListenError::NoCertificate { address, given: given.to_owned() });
+    }
+    bind_anywhere(address, given).await
+}
+
+/// Binds any address, for services that do their own authorization.
+///
+/// # Errors
+/// See [`ListenError`].
+pub async fn bind_anywhere(address: SocketAddr, given: &str) -> Result<TcpListener, ListenError> {
+    let given = || given.to_owned();
+    TcpListener::bind(address).await.map_err(|why| match why.kind() {
+        std::io::ErrorKind::AddrInUse => ListenError::InUse { address, given: given() },
+        _ => ListenError::Refused { address, given: given(), why },
+    })
+}
+
+/// Serves the API until shutdown and completes in-flight requests. Uses TLS if a certificate is
+/// given.
+pub async fn serve(listener: TcpListener, certificate: Option<Arc<ServerCertificate>>, api: ApiState, tasks: Shutdown) {
+    listener::serve(listener, certificate, CONNECTION_LIMITS, super::router(api), tasks).await;
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn rejects_non_loopback_address() {
+        let error = bind("0.0.0.0:0".parse().unwrap(), "worker.listen").await.unwrap_err();
+        let message = error.to_string();
+        assert!(message.starts_with("worker.listen is set to 0.0.0.0:0, ") && message.contains("loopback"), "{message}");
+    }
+
+    #[tokio::test]
+    async fn api_requires_tls_beyond_loopback() {
+        let address = "0.0.0.0:0".parse().unwrap();
+        let message = bind_api(address, "--listen", false).await.unwrap_err().to_string();
+        assert!(message.contains("this requires http.certificate"), "{message}");
+        assert!(bind_api(address, "--listen", true).await.is_ok());
+    }
+
+    #[tokio::test]
+    async fn reports_port_in_use() {
+        let taken = bind("127.0.0.1:0".parse().unwrap(), "--listen").await.unwrap();
+        let address = taken.local_addr().unwrap();
+        let error = bind(address, "router.pages").await.unwrap_err();
+        assert_eq!(
+            error.to_string(),
+            format!("{address} is already in use; set another address with router.pages")
+        );
+    }
+}

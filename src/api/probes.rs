@@ -1,0 +1,71 @@
+//! Liveness, readiness and metrics endpoints for components that do not serve the API.
+
+use trued_db::Database;
+use trued_queue::{TransportStatus, Outbox};
+use trued_runtime::telemetry::metrics::Metrics;
+use axum::Router;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use std::sync::Arc;
+use tokio::net::TcpListener;
+use tokio_util::sync::CancellationToken;
+
+/// State of the probe endpoints.
+#[derive(Clone)]
+pub struct ProbeState {
+    /// The fleet database.
+    pub db: Database,
+    /// Notification outbox, if configured.
+    pub outbox: Option<Outbox>,
+    /// Cancelled when shutdown is requested, while requests are still served.
+    pub shutdown_requested: CancellationToken,
+    /// Cancelled when the process stops serving.
+    pub stopping: CancellationToken,
+    /// The component's metrics.
+    pub metrics: Arc<Metrics>,
+    /// Decides readiness while the database is unavailable. If `None`, the component is then not
+    /// ready.
+    pub degraded_check: Option<Arc<ReadinessCheck>>,
+}
+
+/// Returns why the component cannot work, or `None` if it can.
+pub type ReadinessCheck = dyn Fn() -> Option<String> + Send + Sync;
+
+/// Serves the endpoints until shutdown.
+///
+/// # Errors
+/// Fails if the listener fails.
+pub async fn serve(listener: TcpListener, state: ProbeState) -> std::io::Result<()> {
+    let stopping = state.stopping.clone();
+    let router = Router::new()
+        .route("/livez", get(super::health::livez))
+        .route("/readyz", get(readyz))
+        .route("/metrics", get(metrics))
+        .with_state(state);
+    axum::serve(listener, router).with_graceful_shutdown(stopping.cancelled_owned()).await
+}
+
+/// Readiness probe. Succeeds if the database is usable and shutdown has not been requested.
+async fn readyz(State(state): State<ProbeState>) -> Response {
+    let error = state.db.health().problem();
+    let error = match &state.degraded_check {
+        Some(check) if error.is_some() => check(),
+        _ => error,
+    };
+    let stopping = state.shutdown_requested.is_cancelled().then(|| "the process is shutting down".to_owned());
+    match stopping.or(error) {
+        Some(why) => (StatusCode::SERVICE_UNAVAILABLE, format!("{why}\n")).into_response(),
+        None => "ok\n".into_response(),
+    }
+}
+
+async fn metrics(State(state): State<ProbeState>, headers: HeaderMap) -> Response {
+    let db_health = state.db.health();
+    state.metrics.database(db_health.problem().is_none(), db_health.round_trip);
+    if let Some(outbox) = &state.outbox {
+        state.metrics.redis(!matches!(outbox.transport_status(), TransportStatus::Down { .. }));
+    }
+    super::health::metrics_response(&headers, state.metrics.text().unwrap_or_default())
+}

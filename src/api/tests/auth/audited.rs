@@ -1,0 +1,197 @@
+//! Checks that every mutating route records the user and reason in the audit log.
+
+use super::*;
+use trued_db::{attempts, circuit_breakers, findings};
+use crate::tests::dry_runs;
+use trued_model::attempt::{Plan, Step};
+use trued_model::circuit_breaker::{PARTITIONED, BreakerObservation};
+use trued_model::id::RepositoryId;
+use std::collections::BTreeSet;
+
+const REASON: &str = "because";
+
+/// Non-`GET` routes that change nothing: they check, preview, compare or trigger an early
+/// evaluation.
+const UNAUDITED_ROUTES: [&str; 4] = ["/goals/check", "/goals/evaluate", "/goals/diff", "/repositories/{name}/compare"];
+
+/// Sends changes one at a time and checks the audit log after each.
+struct AuditChecker {
+    fixture: ApiFixture,
+    /// ID of the last audit entry seen.
+    last: i64,
+    covered: BTreeSet<(&'static str, &'static str)>,
+}
+
+impl AuditChecker {
+    async fn change(&mut self, method: &'static str, route: &'static str, about: &str, payload: Value) -> Value {
+        let path = format!("/api/v1{}", route.replace("{name}", about).replace("{id}", about));
+        let reason = payload["reason"].clone();
+        let (status, response) = self.fixture.send(method, &path, Some(payload)).await;
+        assert_eq!(status, StatusCode::OK, "{method} {path}: {response}");
+        self.assert_audited(method, route, &reason).await;
+        response
+    }
+
+    async fn assert_audited(&mut self, method: &'static str, route: &'static str, reason: &Value) {
+        let latest = self.latest().await;
+        let id = latest["id"].as_i64().unwrap_or(0);
+        assert!(id > self.last, "{method} {route} was not audited: {latest}");
+        assert_eq!((&latest["who"], &latest["reason"]), (&json!("local"), reason), "{method} {route}: {latest}");
+        self.last = id;
+        self.covered.insert((method, route));
+    }
+
+    async fn latest(&self) -> Value {
+        self.fixture.send("GET", "/api/v1/audit?limit=1", None).await.1["changes"][0].clone()
+    }
+}
+
+async fn change_fileservers(checker: &mut AuditChecker) {
+    let public_key = STANDARD.encode(key(9).verifying_key().as_bytes());
+    let url = "http://127.0.0.1:1";
+    let new = json!({ "name": "fs-9", "rack": "r", "url": url, "public_key": public_key, "reason": REASON });
+    checker.change("POST", "/fileservers", "", new).await;
+    let payload = json!({ "url": "http://127.0.0.1:2", "reason": REASON });
+    checker.change("PUT", "/fileservers/{name}/url", "fs-9", payload).await;
+    let payload = json!({ "intent": "quiesce", "reason": REASON });
+    checker.change("PUT", "/fileservers/{name}/intent", "fs-9", payload).await;
+    let payload = json!({ "fileservers": ["fs-9"], "keep_ms": 60_000, "reason": REASON });
+    checker.change("POST", "/stops", "", payload).await;
+    checker.change("POST", "/stops/release", "", json!({ "fileservers": ["fs-9"] })).await;
+
+    let all = fileservers::all(&checker.fixture.api.db).await.unwrap();
+    let verdict = fileservers::HealthAssessment {
+        id: all.iter().find(|checker| checker.name == "fs-9").unwrap().id,
+        health: Health::Offline,
+        health_since: 1,
+        offline_ms: 0,
+        counts: false,
+        empty_since: Some(1),
+    };
+    fileservers::record_assessments(&checker.fixture.api.db, &[verdict]).await.unwrap();
+    let reason = json!({ "reason": REASON });
+    checker.change("POST", "/fileservers/{name}/accept-empty", "fs-9", reason.clone()).await;
+    checker.change("POST", "/drains", "", json!({ "fileservers": ["fs-9"], "reason": REASON })).await;
+    checker.change("POST", "/fileservers/{name}/lost", "fs-9", reason).await;
+}
+
+async fn change_repositories(checker: &mut AuditChecker) {
+    let goal = trued_db::scrubs::GOAL.into();
+    let declared = GoalRegistration { goal, digest: Some("1".into()), definition: None, file_error: None, rolled_back_digest: None };
+    goals::register(&checker.fixture.api.db, &[declared]).await.unwrap();
+    checker.change("POST", "/repositories/{name}/scrub", "a", json!({ "reason": REASON })).await;
+    let payload = json!({ "wanted": 3, "reason": REASON });
+    checker.change("PUT", "/repositories/{name}/wanted", "a", payload).await;
+    let payload = json!({ "name": "another", "reason": REASON });
+    checker.change("PUT", "/repositories/{name}/name", "a", payload).await;
+    let payload = json!({ "branch": "main", "reason": REASON });
+    checker.change("PUT", "/repositories/{name}/head", "b", payload).await;
+    let new = json!({ "name": "refs/heads/x", "old": null, "new": "0".repeat(39) + "1" });
+    let payload = json!({ "changes": [new], "reason": REASON });
+    checker.change("POST", "/repositories/{name}/references", "b", payload).await;
+    let (_, details) = checker.fixture.send("GET", "/api/v1/repositories/b", None).await;
+    let payload = json!({ "from": details["replicas"][0]["fileserver"], "reason": REASON });
+    checker.change("POST", "/repositories/{name}/adopt", "b", payload).await;
+    for route in ["/repositories/{name}/remove", "/repositories/{name}/undelete"] {
+        checker.change("POST", route, "c", json!({ "reason": REASON })).await;
+    }
+
+    let list = "HEAD ref:refs/heads/main\n";
+    let query = format!("object_format=sha1&references={}&reason={REASON}", list.len());
+    let request = Request::post(format!("/api/v1/repositories/b/populate?{query}")).extension(loopback_peer());
+    let request = request.header("content-type", "application/octet-stream").body(Body::from(list)).unwrap();
+    let response = router(checker.fixture.api.clone()).oneshot(request).await.unwrap();
+    assert_eq!(response.status(), StatusCode::OK);
+    checker.assert_audited("POST", "/repositories/{name}/populate", &json!(REASON)).await;
+}
+
+async fn change_imports(checker: &mut AuditChecker) {
+    let payload = json!({ "name": "e", "object_format": "sha1", "wanted": 3, "bytes": 10 });
+    let plan = checker.change("POST", "/imports", "", payload).await;
+    checker.change("POST", "/imports/{id}/abandon", &plan["id"].to_string(), json!({})).await;
+    let plan = checker.fixture.plan("f").await;
+    let mut payload = ApiFixture::receipts(&plan, &[7, 7, 7]);
+    payload["reason"] = json!(REASON);
+    checker.change("POST", "/imports/{id}/finish", &plan.id.to_string(), payload).await;
+}
+
+async fn change_goals(checker: &mut AuditChecker) {
+    let goal = "copies-are-many";
+    let declared = GoalRegistration {
+        goal: goal.into(),
+        digest: Some("1".into()),
+        definition: None,
+        file_error: None,
+        rolled_back_digest: None,
+    };
+    goals::register(&checker.fixture.api.db, &[declared]).await.unwrap();
+    let (for_a_while, reason) = (json!({ "for_ms": 60_000, "reason": REASON }), json!({ "reason": REASON }));
+    checker.change("POST", "/goals/{name}/pause", goal, for_a_while.clone()).await;
+    checker.change("POST", "/goals/{name}/resume", goal, reason.clone()).await;
+    let payload = json!({ "set": [["mode", "observe"]], "reason": REASON });
+    checker.change("PUT", "/goals/{name}/settings", goal, payload).await;
+    checker.change("POST", "/health/{name}/mute", "SETTING_UNFIT", for_a_while).await;
+    checker.change("POST", "/health/{name}/unmute", "SETTING_UNFIT", reason).await;
+    let observation = BreakerObservation { cause: Some("4 of 4 fell silent".into()), at: 1, reset_count: 3, reset_delay: 0 };
+    circuit_breakers::observe(&checker.fixture.api.db, &[(PARTITIONED.to_owned(), observation)]).await.unwrap();
+    checker.change("POST", "/brakes/approve", "", json!({ "brake": PARTITIONED, "reason": REASON })).await;
+    let payload = json!({ "value": "1000", "reason": REASON });
+    checker.change("PUT", "/limits/{name}", "fleet.in_flight", payload).await;
+}
+
+async fn change_backlog(checker: &mut AuditChecker) {
+    checker.fixture.scratch.add_failed_findings(101, 103).await.unwrap();
+    let (_, page) = checker.fixture.send("GET", "/api/v1/backlog/ids?goal=copies-suffice", None).await;
+    let chosen = json!({ "ids": page["ids"], "reason": REASON });
+    checker.change("POST", "/backlog/retry", "", chosen.clone()).await;
+    let (db, repository) = (&checker.fixture.api.db, RepositoryId(101));
+    findings::promote_due(db, 10).await.unwrap();
+    let finding = findings::for_repository(db, repository).await.unwrap().remove(0);
+    let plan = Plan {
+        step: Step::Replicate,
+        repository_id: Some(repository),
+        source_id: None,
+        destination_id: None,
+        bytes: 1,
+        deadline_ms: 60_000,
+        bytes_per_second: 0,
+        write_lock: false,
+        path: None,
+    };
+    let attempt = attempts::admit(db, &[(finding, plan)]).await.unwrap()[0].0.to_string();
+    checker.change("POST", "/attempts/{id}/cancel", &attempt, json!({ "reason": REASON })).await;
+    checker.change("POST", "/backlog/bump", "", chosen.clone()).await;
+    checker.change("POST", "/backlog/cancel", "", chosen).await;
+}
+
+async fn change_components_and_tokens(checker: &mut AuditChecker) {
+    for (name, number) in [("w-1", 7), ("w-2", 8)] {
+        let public_key = STANDARD.encode(key(number).verifying_key().as_bytes());
+        let payload = json!({ "name": name, "role": "worker", "public_key": public_key, "reason": REASON });
+        checker.change("POST", "/parts", "", payload).await;
+    }
+    checker.change("POST", "/parts/{name}/withdraw", "w-1", json!({ "reason": REASON })).await;
+    checker.change("POST", "/tokens", "", json!({ "name": "ann", "role": "viewer", "reason": REASON })).await;
+    checker.change("POST", "/tokens/{name}/revoke", "ann", json!({ "reason": REASON })).await;
+}
+
+#[tokio::test]
+async fn every_mutating_route_is_audited() {
+    let mut fixture = fixture().await;
+    dry_runs::seed_fleet(&mut fixture).await;
+    let mut checker = AuditChecker { fixture, last: 0, covered: BTreeSet::new() };
+    let latest = checker.latest().await;
+    checker.last = latest["id"].as_i64().unwrap();
+    change_imports(&mut checker).await;
+    change_repositories(&mut checker).await;
+    change_fileservers(&mut checker).await;
+    change_goals(&mut checker).await;
+    change_backlog(&mut checker).await;
+    change_components_and_tokens(&mut checker).await;
+    let routes = v1::routes();
+    let changes = routes.all().iter().filter(|route| route.method != "GET" && !UNAUDITED_ROUTES.contains(&route.path));
+    let uncovered: Vec<_> =
+        changes.map(|route| (route.method, route.path)).filter(|route| !checker.covered.contains(route)).collect();
+    assert!(uncovered.is_empty(), "mutating routes not covered by this test: {uncovered:?}");
+    checker.fixture.scratch.close().await;
+}

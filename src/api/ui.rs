@@ -1,0 +1,71 @@
+//! The web UI.
+//!
+//! Pages and forms call the API handlers as the logged-in user, so the UI has no SQL and no
+//! features that the CLI could not have. All assets are embedded in the binary, and every page
+//! works without JavaScript. Untrusted text (names, reasons, Git output) is truncated by
+//! [`filters`] and escaped by the templates.
+
+mod attempts;
+mod audit;
+mod backlog;
+mod bulk;
+mod chart;
+mod subject_names;
+pub mod security_headers;
+mod fileserver;
+mod filters;
+mod finding;
+mod fleet;
+mod layout;
+mod goal;
+mod goals;
+mod help;
+mod limits;
+mod login;
+mod outcome;
+mod overview;
+mod repositories;
+
+use super::auth;
+use super::state::ApiState;
+use trued_model::operator::OperatorRole;
+use axum::Router;
+use axum::middleware::from_fn_with_state;
+use axum::routing::{get, post};
+
+/// Returns the routes of all pages and form actions.
+pub fn routes() -> Router<ApiState> {
+    let read_routes = Router::new()
+        .route("/", get(overview::show))
+        .route("/fleet", get(fleet::map))
+        .route("/fileservers", get(fleet::list))
+        .route("/fileservers/{name}", get(fileserver::show))
+        .route("/goals", get(goals::list))
+        .route("/goals/{name}", get(goal::show))
+        .route("/goals/{name}/explain", get(goal::explain))
+        .route("/backlog", get(backlog::list))
+        .route("/backlog/{id}", get(finding::show))
+        .route("/repositories", get(repositories::list))
+        .route("/repositories/{name}", get(repositories::show))
+        .route("/attempts", get(attempts::list))
+        .route("/limits", get(limits::list))
+        .route("/audit", get(audit::list))
+        .route("/help", get(help::index))
+        .route("/help/{*page}", get(help::show))
+        .route("/login", get(login::show))
+        .route(security_headers::STYLE, get(security_headers::style))
+        .route(security_headers::SCRIPT, get(security_headers::script))
+        .route(security_headers::ICON, get(security_headers::icon));
+    let action_routes = Router::new()
+        .route("/fileservers/{name}/intent", post(fileserver::set_intent))
+        .route("/goals/{name}/diff", post(goal::diff))
+        .route("/goals/{name}/pause", post(goal::pause))
+        .route("/goals/{name}/resume", post(goal::resume))
+        .route("/goals/{name}/approve", post(goal::approve))
+        .route("/goals/{name}/evaluate", post(goal::evaluate))
+        .route("/goals/{name}/settings", post(goal::set))
+        .route("/backlog/bulk", post(bulk::submit))
+        .route("/limits", post(limits::set))
+        .route_layer(from_fn_with_state(OperatorRole::Operator, auth::require_role));
+    read_routes.merge(action_routes)
+}

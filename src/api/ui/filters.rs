@@ -1,0 +1,208 @@
+//! Template filters that format values. Untrusted text is truncated and its invisible characters
+//! are replaced; the templates escape it.
+
+#![allow(
+    clippy::inline_always,
+    clippy::unnecessary_wraps,
+    clippy::unused_self,
+    reason = "required by the filter signature and its generated code"
+)]
+
+use trued_model::Millis;
+use trued_model::humanize;
+use askama::filters::Safe;
+use askama::{Result, Values};
+use std::fmt::{Display, Write as _};
+
+/// Maximum characters of a single-line name or reason.
+const MAX_LINE_CHARS: usize = 300;
+/// Maximum characters of an error excerpt. The detail page shows the full error.
+const MAX_EXCERPT_CHARS: usize = 140;
+/// Maximum characters of program output.
+const MAX_OUTPUT_CHARS: usize = 8_000;
+
+/// An integer behind any number of references, as templates pass it.
+pub trait TemplateInt {
+    /// Returns the value.
+    fn whole(&self) -> i64;
+}
+
+impl TemplateInt for i64 {
+    fn whole(&self) -> i64 {
+        *self
+    }
+}
+
+impl<T: TemplateInt> TemplateInt for &T {
+    fn whole(&self) -> i64 {
+        (*self).whole()
+    }
+}
+
+/// Formats untrusted text as one truncated line.
+#[askama::filter_fn]
+pub fn line(text: impl Display, _: &dyn Values) -> Result<String> {
+    Ok(replace_invisible(&humanize::truncate(&format_prefix(&text, MAX_LINE_CHARS), MAX_LINE_CHARS), false))
+}
+
+/// Formats a short excerpt of text that is shown in full elsewhere.
+#[askama::filter_fn]
+pub fn short(text: impl Display, _: &dyn Values) -> Result<String> {
+    Ok(replace_invisible(&humanize::truncate(&format_prefix(&text, MAX_EXCERPT_CHARS), MAX_EXCERPT_CHARS), false))
+}
+
+/// Formats program output or a query, preserving line breaks.
+#[askama::filter_fn]
+pub fn words(text: impl Display, _: &dyn Values) -> Result<String> {
+    Ok(replace_invisible(&humanize::truncate(&format_prefix(&text, MAX_OUTPUT_CHARS), MAX_OUTPUT_CHARS), true))
+}
+
+/// Percent-encodes a URL path segment. Text longer than any valid name is truncated.
+#[askama::filter_fn]
+pub fn step(text: impl Display, _: &dyn Values) -> Result<String> {
+    let text = format_prefix(&text, MAX_LINE_CHARS * 4);
+    Ok(percent_encoding::utf8_percent_encode(&text, percent_encoding::NON_ALPHANUMERIC).to_string())
+}
+
+/// Formats a number with thousands separators.
+#[askama::filter_fn]
+pub fn number(value: impl Display, _: &dyn Values) -> Result<String> {
+    let text = value.to_string();
+    Ok(text.parse().map_or(text, humanize::format_number))
+}
+
+/// Formats a byte count in a suitable unit.
+#[askama::filter_fn]
+pub fn size(bytes: impl TemplateInt, _: &dyn Values) -> Result<String> {
+    Ok(humanize::format_size(bytes.whole()))
+}
+
+/// Formats a duration.
+#[askama::filter_fn]
+pub fn length(time: impl TemplateInt, _: &dyn Values) -> Result<String> {
+    Ok(humanize::format_duration(time.whole()))
+}
+
+/// Formats a timestamp as relative time, with UTC in the tooltip.
+#[askama::filter_fn]
+pub fn ago(at: impl TemplateInt, _: &dyn Values, now: &Millis) -> Result<Safe<String>> {
+    let (at, now) = (at.whole(), *now);
+    let words = if at > now {
+        format!("in {}", humanize::format_duration(at - now))
+    } else {
+        format!("{} ago", humanize::format_duration(now - at))
+    };
+    Ok(Safe(format!("<time datetime=\"{0}\" title=\"{0}\">{words}</time>", utc(at))))
+}
+
+/// Formats a timestamp in UTC.
+#[askama::filter_fn]
+pub fn moment(at: impl TemplateInt, _: &dyn Values) -> Result<Safe<String>> {
+    let text = utc(at.whole());
+    Ok(Safe(format!("<time datetime=\"{text}\">{}</time>", text.replace('T', " "))))
+}
+
+/// Formats a state as a badge with a symbol and a colour.
+#[askama::filter_fn]
+pub fn state(word: impl Display, _: &dyn Values) -> Result<Safe<String>> {
+    let word: String =
+        format_prefix(&word, 40).chars().filter(|c| c.is_ascii_alphanumeric() || " -_".contains(*c)).collect();
+    let (tone, symbol) = state_style(&word);
+    Ok(Safe(format!("<span class=\"state {tone}\"><span aria-hidden=\"true\">{symbol}</span> {word}</span>")))
+}
+
+/// Renders utilization as a bar. The template shows the number beside it.
+#[askama::filter_fn]
+pub fn bar(percent: impl TemplateInt, _: &dyn Values) -> Result<Safe<String>> {
+    let tone = match percent.whole() {
+        90.. => "bad",
+        75.. => "warn",
+        _ => "plain",
+    };
+    Ok(render_bar(percent.whole(), tone))
+}
+
+/// Renders progress as a bar, without warning colours.
+#[askama::filter_fn]
+pub fn progress(percent: impl TemplateInt, _: &dyn Values) -> Result<Safe<String>> {
+    Ok(render_bar(percent.whole(), "plain"))
+}
+
+fn render_bar(percent: i64, tone: &str) -> Safe<String> {
+    let percent = percent.clamp(0, 100);
+    Safe(format!(
+        "<svg class=\"bar {tone}\" viewBox=\"0 0 100 10\" preserveAspectRatio=\"none\" aria-hidden=\"true\" \
+         focusable=\"false\"><rect class=\"track\" width=\"100\" height=\"10\"/><rect class=\"fill\" \
+         width=\"{percent}\" height=\"10\"/></svg>"
+    ))
+}
+
+/// Returns the CSS class and symbol of a state.
+fn state_style(word: &str) -> (&'static str, &'static str) {
+    match word {
+        "met" | "online" | "succeeded" | "in sync" | "good" | "committed" | "empty" => ("good", "✓"),
+        "unmet" | "suspect" | "held" | "quiesce" | "evacuate" | "leaving" | "paused" | "too few"
+        | "not counted" => ("warn", "!"),
+        "unknown" | "offline" | "stuck" | "failed" | "not in sync" | "lost" | "aborted" | "other root" => {
+            ("bad", "✕")
+        }
+        "running" => ("busy", "▸"),
+        _ => ("plain", "·"),
+    }
+}
+
+/// Formats only a prefix of the value, so that huge values stay cheap.
+fn format_prefix(text: &impl Display, max_chars: usize) -> String {
+    struct PrefixWriter(String, usize);
+    impl std::fmt::Write for PrefixWriter {
+        fn write_str(&mut self, text: &str) -> std::fmt::Result {
+            let remaining = self.1.saturating_sub(self.0.len());
+            let end =
+                text.char_indices().map(|(at, c)| at + c.len_utf8()).take_while(|end| *end <= remaining).last();
+            self.0.push_str(&text[..end.unwrap_or(0)]);
+            if end.unwrap_or(0) < text.len() { Err(std::fmt::Error) } else { Ok(()) }
+        }
+    }
+    // Reserve bytes for the maximum number of characters plus one, which reveals truncation.
+    let mut writer = PrefixWriter(String::new(), max_chars * 4 + 4);
+    let _ = write!(writer, "{text}");
+    writer.0
+}
+
+/// Replaces control, bidirectional and zero-width characters with U+FFFD.
+fn replace_invisible(text: &str, lines: bool) -> String {
+    let hidden = |c: char| {
+        (c.is_control() && !(lines && c == '\n'))
+            || matches!(c, '\u{200b}'..='\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2060}'..='\u{2069}' | '\u{feff}')
+    };
+    text.chars().map(|c| if hidden(c) { '\u{fffd}' } else { c }).collect()
+}
+
+fn utc(at: Millis) -> String {
+    chrono::DateTime::from_timestamp_millis(at).unwrap_or_default().format("%Y-%m-%dT%H:%M:%SZ").to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn truncates_huge_values_while_formatting() {
+        let long = "ä".repeat(1 << 20);
+        assert_eq!(format_prefix(&long, 10).chars().count(), 22);
+        assert_eq!(humanize::truncate(&format_prefix(&long, 10), 10).chars().count(), 10);
+        assert_eq!(format_prefix(&"short", 10), "short");
+    }
+
+    #[test]
+    fn replaces_invisible_characters() {
+        assert_eq!(replace_invisible("a\u{1b}[31mb\nc\u{202e}d", false), "a\u{fffd}[31mb\u{fffd}c\u{fffd}d");
+        assert_eq!(replace_invisible("a\nb", true), "a\nb");
+    }
+
+    #[test]
+    fn every_state_has_a_symbol() {
+        assert_eq!([state_style("met").1, state_style("unmet").1, state_style("unknown").1], ["✓", "!", "✕"]);
+        assert_eq!(state_style("anything else"), ("plain", "·"));
+    }
+}

@@ -1,0 +1,115 @@
+//! The finding page: evidence, deferral reason, attempts and Git output.
+
+use super::super::auth::UiUser;
+use super::super::types::FindingDetails;
+use super::super::state::ApiState;
+use super::super::work;
+use super::filters;
+use super::layout::{PageLayout, PageResult, page};
+use askama::Template;
+use axum::extract::{Path, State};
+use serde_json::Value;
+
+/// Maximum number of evidence values shown. Goal rows normally have only a few.
+const MAX_EVIDENCE_VALUES: usize = 50;
+
+#[derive(Template)]
+#[template(path = "finding.html")]
+struct FindingPage {
+    frame: PageLayout,
+    id: i64,
+    repository: String,
+    evidence: Vec<(String, String)>,
+    history: FindingDetails,
+}
+
+/// `GET /backlog/{id}`
+///
+/// # Errors
+/// Fails if the finding does not exist, or on a database error.
+pub async fn show(State(api): State<ApiState>, user: UiUser, Path(id): Path<i64>) -> PageResult {
+    let story = work::show(State(api), Path(id)).await?.0;
+    let repository = story.open.as_ref().and_then(|row| row.repository.clone()).unwrap_or_default();
+    let evidence = story.evidence.as_object().into_iter().flatten().take(MAX_EVIDENCE_VALUES);
+    let evidence = evidence.map(|(name, value)| (name.clone(), display_value(value))).collect();
+    page(&FindingPage { frame: PageLayout::new("/backlog", &user), id, repository, evidence, history: story })
+}
+
+/// Returns a string as is, and any other value as JSON.
+fn display_value(value: &Value) -> String {
+    value.as_str().map_or_else(|| value.to_string(), str::to_owned)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_db::report::{AttemptRow, BacklogRow};
+    use trued_model::finding::FindingState;
+
+    /// Returns a megabyte of text with markup, escape codes, a line break and a bidirectional
+    /// override.
+    fn hostile() -> String {
+        format!(
+            "</pre><script>alert(1)</script>\" onclick=x '\u{1b}[31m\r\n\u{202e}{}",
+            "ä&<".repeat(250_000)
+        )
+    }
+
+    fn story() -> FindingDetails {
+        let attempt = AttemptRow {
+            id: 1,
+            goal: hostile(),
+            subject: hostile(),
+            repair: hostile(),
+            step: hostile(),
+            number: 1,
+            state: hostile(),
+            source: Some(hostile()),
+            destination: Some(hostile()),
+            worker: Some(hostile()),
+            bytes: 1,
+            queued_at: 0,
+            started_at: None,
+            finished_at: None,
+            message: Some(hostile()),
+        };
+        let open = BacklogRow {
+            id: 1,
+            goal: hostile(),
+            subject: hostile(),
+            repository: Some(hostile()),
+            fileserver: Some(hostile()),
+            repair: Some(hostile()),
+            state: FindingState::Stuck,
+            priority: 1,
+            reason: Some(hostile()),
+            wait_reason: Some(hostile()),
+            opened_at: 0,
+            tries: 1,
+            ineffective: 0,
+            next_at: 0,
+            progress: Some(hostile()),
+        };
+        let evidence = serde_json::json!({ "said": hostile(), hostile(): 1 });
+        FindingDetails { now: 1, open: Some(open), closed: None, evidence, attempts: vec![attempt] }
+    }
+
+    #[test]
+    fn escapes_and_truncates_untrusted_text() {
+        let story = story();
+        let evidence = story.evidence.as_object().unwrap();
+        let page = FindingPage {
+            frame: PageLayout { who: hostile(), ..PageLayout::default() },
+            id: 1,
+            repository: hostile(),
+            evidence: evidence.iter().map(|(name, value)| (name.clone(), self::display_value(value))).collect(),
+            history: story.clone(),
+        };
+        let text = page.render().unwrap();
+        let (head, body) = text.split_once("</head>").unwrap();
+        assert!(!head.contains("alert"), "{head}");
+        assert!(!body.contains("<script") && !body.contains("\" onclick"), "markup is not escaped");
+        assert!(!text.contains(['\u{1b}', '\r', '\u{202e}']), "the page contains an invisible character");
+        assert!(text.len() < 200_000, "{} bytes", text.len());
+    }
+}

@@ -1,0 +1,88 @@
+//! The layout shared by all pages (navigation, user and permissions), and helpers for page
+//! handlers.
+
+use super::super::auth::UiUser;
+use super::super::error::ApiError;
+use trued_model::operator::OperatorRole;
+use askama::Template;
+use axum::extract::Query;
+use axum::response::Html;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+
+/// Return type of page handlers. [`super::apply`] renders errors as pages.
+pub type PageResult = Result<Html<String>, ApiError>;
+
+/// Navigation entries: path and label.
+const NAV_ITEMS: &[(&str, &str)] = &[
+    ("/", "Overview"),
+    ("/goals", "Goals"),
+    ("/backlog", "Backlog"),
+    ("/fleet", "Fleet"),
+    ("/fileservers", "Fileservers"),
+    ("/repositories", "Repositories"),
+    ("/attempts", "Attempts"),
+    ("/limits", "Limits"),
+    ("/audit", "Audit"),
+    ("/help", "Help"),
+];
+
+/// Data for the shared layout.
+#[derive(Debug, Clone, Default)]
+pub struct PageLayout {
+    /// Path of the active navigation entry.
+    pub here: &'static str,
+    /// User name; empty if not authenticated.
+    pub who: String,
+    /// CSRF token for the user's forms.
+    pub form_token: String,
+    /// Whether the user can log out.
+    pub logged_in: bool,
+    /// Whether the user may make changes.
+    pub acts: bool,
+}
+
+impl PageLayout {
+    /// Creates the layout for a user.
+    pub fn new(here: &'static str, user: &UiUser) -> Self {
+        Self {
+            here,
+            who: user.operator.name.clone(),
+            form_token: user.form_token.clone(),
+            logged_in: user.logged_in,
+            acts: user.operator.has_role(OperatorRole::Operator),
+        }
+    }
+
+    /// Returns each navigation entry's path, label and whether it is active.
+    pub fn places(&self) -> impl Iterator<Item = (&'static str, &'static str, bool)> {
+        NAV_ITEMS.iter().map(|(path, name)| (*path, *name, *path == self.here))
+    }
+}
+
+/// Renders a template.
+pub fn page(page: &impl Template) -> PageResult {
+    page.render().map(Html).map_err(|error| ApiError::failed(format!("cannot render the page: {error}")))
+}
+
+/// Converts page parameters to an API query, dropping null and empty values.
+///
+/// # Errors
+/// Fails if the parameters are invalid.
+pub fn asked<T: serde::de::DeserializeOwned>(mut query: serde_json::Value) -> Result<Query<T>, ApiError> {
+    if let Some(fields) = query.as_object_mut() {
+        fields.retain(|_, value| !value.is_null() && value != "");
+    }
+    serde_json::from_value(query).map(Query).map_err(|error| ApiError::bad_request(error.to_string()))
+}
+
+/// Builds a URL from a path and the non-empty query parameters.
+pub fn next(path: &str, params: &[(&str, &str)]) -> String {
+    let non_empty = params.iter().filter(|(_, value)| !value.is_empty());
+    let pairs: Vec<String> = non_empty.map(|(name, value)| format!("{name}={}", url_encode(value))).collect();
+    format!("{path}?{}", pairs.join("&"))
+}
+
+/// Percent-encodes a URL component.
+pub fn url_encode(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}

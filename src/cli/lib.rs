@@ -1,0 +1,147 @@
+//! Command-line interface, and the only place where the components are wired together.
+//!
+//! Data goes to stdout and everything else to stderr. An error is a single message with an optional
+//! hint. The exit code identifies the kind of error ([`failure::Exit`]).
+
+/// Replaces the standard macro, which panics if the write fails. Ctrl-C also kills `tee`, and a log
+/// may be on a full disk; neither may interrupt work or a graceful shutdown.
+macro_rules! eprintln {
+    ($($words:tt)*) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!("{}\n", format_args!($($words)*)));
+    }};
+}
+
+/// Like `eprintln!`, without the trailing newline.
+macro_rules! eprint {
+    ($($words:tt)*) => {{
+        let _ = std::io::Write::write_fmt(&mut std::io::stderr(), format_args!($($words)*));
+    }};
+}
+
+pub mod args;
+pub mod attempts;
+pub mod audit;
+pub mod backlog;
+pub mod bench;
+pub mod client;
+pub mod confirm;
+pub mod command_hint;
+pub mod drain;
+pub mod credentials;
+pub mod failure;
+pub mod fileserver;
+pub mod goal;
+pub mod health;
+pub mod import;
+pub mod inventory;
+pub mod limits;
+pub mod manual;
+pub mod migrate;
+pub mod output;
+pub mod component;
+pub mod daemon;
+pub mod remedy;
+pub mod repair;
+pub mod repo;
+pub mod settings;
+pub mod status;
+pub mod timeline;
+pub mod token;
+pub mod up;
+pub mod watch;
+pub mod why;
+
+use trued_runtime::telemetry;
+use args::{Arguments, Command};
+use failure::Exit;
+use std::process::ExitCode;
+
+/// Parses the command line and runs the command.
+#[must_use]
+pub fn main() -> ExitCode {
+    let arguments = match args::examples::parse(std::env::args_os()) {
+        Ok(arguments) => arguments,
+        Err(error) => {
+            let error = args::told::told(error, &std::env::args().collect::<Vec<_>>());
+            let _ = error.print();
+            return ExitCode::from(if error.use_stderr() { Exit::Usage as u8 } else { 0 });
+        }
+    };
+    let runtime = match tokio::runtime::Builder::new_multi_thread().enable_all().build() {
+        Ok(runtime) => runtime,
+        Err(error) => {
+            eprintln!("trued: cannot start the async runtime: {error}");
+            return ExitCode::from(Exit::Failed as u8);
+        }
+    };
+    let outcome = runtime.block_on(run(arguments));
+    // A blocking read of stdin must not keep the process alive.
+    runtime.shutdown_background();
+    telemetry::traces::flush();
+    match outcome {
+        Ok(exit) => ExitCode::from(exit as u8),
+        Err(error) => {
+            failure::print(&error);
+            ExitCode::from(failure::exit_code_of(&error) as u8)
+        }
+    }
+}
+
+/// Runs one command.
+///
+/// # Errors
+/// Returns the command's error.
+pub async fn run(arguments: Arguments) -> anyhow::Result<Exit> {
+    let Arguments { global, command } = arguments;
+    let human_readable = matches!(command, Command::Up(_));
+    // Service name for traces. Only long-running commands have one.
+    let service_name = match command {
+        Command::Up(_) => Some("trued"),
+        Command::Serve(_) => Some("trued-controller"),
+        Command::Worker(_) => Some("trued-worker"),
+        Command::Router(_) => Some("trued-router"),
+        Command::Agent(_) => Some("trued-agent"),
+        _ => None,
+    };
+    // Short commands print their own output. Long-running commands also log their activity.
+    let filter = match (service_name.is_some(), human_readable) {
+        // `trued up` already prints events on stdout.
+        (_, true) => "warn,sqlx=error,trued::event=off",
+        (true, false) => "info,sqlx=warn",
+        (false, false) => "warn,sqlx=error",
+    };
+    let traces =
+        service_name.and_then(|name| settings::trace_endpoint(&global).map(|to| telemetry::traces::layer(&to, name)));
+    telemetry::init(global.log_format.into(), filter, human_readable, traces.transpose()?)?;
+    let exit = match command {
+        Command::Up(up) => Box::pin(up::run(&global, up)).await,
+        Command::Serve(serve) => daemon::serve(&global, serve).await,
+        Command::Worker(worker) => daemon::worker(&global, worker).await,
+        Command::Router(router) => daemon::router(&global, router).await,
+        Command::Agent(agent) => daemon::agent(&global, agent).await,
+        Command::Migrate(options) => migrate::run(&global, options).await,
+        Command::Inventory(options) => inventory::run(&global, options).await,
+        Command::Component(options) => component::run(&global, options).await,
+        Command::Audit(options) => audit::run(&global, options).await,
+        Command::Token(options) => token::run(&global, options).await,
+        Command::Repo(options) => repo::run(&global, options).await,
+        Command::Fileserver(options) => fileserver::run(&global, options).await,
+        Command::Goal(options) => goal::run(&global, options).await,
+        Command::Repair(options) => repair::run(&global, options).await,
+        Command::Backlog(options) => backlog::run(&global, options).await,
+        Command::Attempts(options) => attempts::run(&global, options).await,
+        Command::Limits(options) => limits::run(&global, options).await,
+        Command::Why(options) => why::run(&global, &options).await,
+        Command::Status(options) => status::run(&global, &options).await,
+        Command::Health(options) => health::run(&global, options).await,
+        Command::Config(options) => settings::run(&global, &options).await,
+        Command::Completions { shell } => Ok(manual::completions(shell)),
+        Command::Man { command, directory } => manual::run(&command, directory.as_deref()),
+        Command::Bench(options) => Box::pin(bench::run(&global, options)).await,
+    }?;
+    // Long-running commands print only status to stdout, so a failed write does not fail them.
+    if service_name.is_none() {
+        output::check_written()?;
+    }
+    Ok(exit)
+}

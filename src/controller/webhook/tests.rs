@@ -1,0 +1,187 @@
+//! Tests of event detection and of delivery to an unreliable receiver.
+
+use super::delivery::WebhookQueue;
+use super::cursor::EventCursor;
+use super::{SIGNATURE_HEADER, signature};
+use trued_config::WebhookConfig;
+use trued_db::findings::{FindingMerge, MergeParams};
+use trued_db::scratch::{SyntheticBacklog, ScratchDatabase};
+use trued_db::{Database, with_pool};
+use trued_model::rng::Rng;
+use trued_model::finding::{Violation, PlanHints, Subject};
+use trued_model::goal::SubjectKind;
+use trued_model::event::{FleetEvent, FleetEventKind};
+use trued_model::id::RepositoryId;
+use axum::extract::State;
+use axum::http::{HeaderMap, StatusCode};
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+use tokio_util::sync::CancellationToken;
+
+/// Received signatures and bodies, and the number of requests still to reject.
+#[derive(Default)]
+struct FakeReceiver {
+    received: Mutex<Vec<(String, String)>>,
+    rejections: Mutex<u32>,
+}
+
+async fn receive(State(receiver): State<Arc<FakeReceiver>>, headers: HeaderMap, body: String) -> StatusCode {
+    let mut remaining = receiver.rejections.lock().unwrap();
+    if *remaining > 0 {
+        *remaining -= 1;
+        return StatusCode::BAD_GATEWAY;
+    }
+    let signed = headers[SIGNATURE_HEADER].to_str().unwrap().to_owned();
+    receiver.received.lock().unwrap().push((signed, body));
+    StatusCode::NO_CONTENT
+}
+
+/// Starts a receiver and creates a queue for it that subscribes only to circuit breaker events.
+async fn setup(directory: &std::path::Path, rejections: u32) -> (Arc<FakeReceiver>, Arc<WebhookQueue>, CancellationToken) {
+    let receiver = Arc::new(FakeReceiver { rejections: Mutex::new(rejections), ..FakeReceiver::default() });
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/hook", listener.local_addr().unwrap());
+    let stop = CancellationToken::new();
+    let app = axum::Router::new().route("/hook", axum::routing::post(receive)).with_state(Arc::clone(&receiver));
+    let tasks = trued_runtime::shutdown::Shutdown::new();
+    let shutdown = stop.clone();
+    tasks.spawn_once(async move {
+        axum::serve(listener, app).with_graceful_shutdown(shutdown.cancelled_owned()).await.unwrap();
+    });
+    let secret_file = directory.join("key");
+    std::fs::write(&secret_file, "s3cret\n").unwrap();
+    let setting = WebhookConfig { name: "t".into(), url, secret_file, events: vec![FleetEventKind::CircuitBreaker] };
+    let queue = Arc::new(WebhookQueue::new(&setting, "fleet", Arc::new(Rng::new(1))).unwrap().with_fast_retries());
+    (receiver, queue, stop)
+}
+
+fn breaker_event(number: i64) -> FleetEvent {
+    FleetEvent::new(FleetEventKind::CircuitBreaker, number, &format!("brake {number}"))
+}
+
+async fn wait_for(receiver: &FakeReceiver, count: usize) -> Vec<(String, String)> {
+    let wait = async {
+        loop {
+            let received = receiver.received.lock().unwrap().clone();
+            if received.len() >= count {
+                return received;
+            }
+            tokio::time::sleep(Duration::from_millis(5)).await;
+        }
+    };
+    tokio::time::timeout(Duration::from_secs(20), wait).await.expect("events are delivered")
+}
+
+#[tokio::test]
+async fn delivers_signed_events_in_order_despite_failures() {
+    let directory = tempfile::tempdir().unwrap();
+    let (receiver, queue, stop) = setup(directory.path(), 3).await;
+    (1..=5).for_each(|number| queue.enqueue(&breaker_event(number)));
+    queue.enqueue(&FleetEvent::new(FleetEventKind::Stuck, 9, "not subscribed"));
+    let deliver = async { queue.run(stop.clone()).await };
+    let (received, ()) = tokio::join!(
+        async {
+            let received = wait_for(&receiver, 5).await;
+            stop.cancel();
+            received
+        },
+        deliver
+    );
+    assert_eq!(received.len(), 5);
+    for (number, (signed, body)) in (1..).zip(&received) {
+        assert!(body.contains(&format!("\"text\":\"brake {number}\"")), "{body}");
+        let seconds = signed.trim_start_matches("t=").split(',').next().unwrap().parse().unwrap();
+        assert_eq!(*signed, signature(b"s3cret", seconds, body.as_bytes()));
+        assert_ne!(*signed, signature(b"s3cret", seconds, b"{}"));
+    }
+}
+
+#[tokio::test]
+async fn full_queue_drops_and_counts_events() {
+    let directory = tempfile::tempdir().unwrap();
+    let (receiver, queue, stop) = setup(directory.path(), 0).await;
+    (0..1_207).for_each(|number| queue.enqueue(&breaker_event(number)));
+    let deliver = async { queue.run(stop.clone()).await };
+    let (received, ()) = tokio::join!(
+        async {
+            let received = wait_for(&receiver, 1_000).await;
+            stop.cancel();
+            received
+        },
+        deliver
+    );
+    assert_eq!(received.len(), 1_000);
+    assert!(received[0].1.contains("\"missed\":207") && received[1].1.contains("\"missed\":0"), "{}", received[0].1);
+}
+
+/// Merges an evaluation that returns the given number of repositories.
+async fn evaluate(db: &Database, count: i64) {
+    let into = MergeParams {
+        goal: "probe".into(),
+        digest: "d".into(),
+        subject: SubjectKind::Repository,
+        repair: None,
+        last_replicas: false,
+        began_at: db.now().await.unwrap(),
+        lag_ms: 0,
+        backoff_ms: Vec::new(),
+        stuck_after: 3,
+        required_evaluations: 1,
+        breaker: None,
+        removes_replicas: false,
+        max_findings: 100,
+    };
+    let row = |id| Violation {
+        subject: Subject::Repository(RepositoryId(id)),
+        priority: 1,
+        reason: None,
+        hints: PlanHints::default(),
+        evidence: serde_json::Map::new(),
+    };
+    let mut merge = FindingMerge::begin(db, into).await.unwrap();
+    merge.add(&(1..=count).map(row).collect::<Vec<_>>()).await.unwrap();
+    merge.finish(1).await.unwrap();
+}
+
+#[tokio::test]
+async fn reports_only_new_events_once() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    SyntheticBacklog { fileservers: 3, open: 30, due: 30 }.fill(db).await.unwrap();
+    let mut cursor = EventCursor::at_current(db).await.unwrap();
+    assert_eq!(cursor.new_events(db).await.unwrap(), []);
+    // The seeded findings belong to another goal. One evaluation opens findings and the next closes
+    // them.
+    for (rows, event, text) in [
+        (2, FleetEventKind::FindingOpened, "goal probe: 2 findings opened, including crowd/1"),
+        (0, FleetEventKind::FindingClosed, "goal probe: 2 findings closed, including crowd/1"),
+    ] {
+        evaluate(db, rows).await;
+        let events = cursor.new_events(db).await.unwrap();
+        assert_eq!(
+            events.iter().map(|item| (item.event, item.text.as_str())).collect::<Vec<_>>(),
+            [(event, text)]
+        );
+        assert_eq!((events[0].count, events[0].findings.len()), (Some(2), 2));
+        assert_eq!(cursor.new_events(db).await.unwrap(), [], "each event is reported once");
+    }
+    scratch.close().await;
+}
+
+#[tokio::test]
+async fn failed_poll_loses_no_events() {
+    let scratch = ScratchDatabase::sqlite().await.unwrap();
+    let db = scratch.database();
+    SyntheticBacklog { fileservers: 3, open: 30, due: 30 }.fill(db).await.unwrap();
+    let mut cursor = EventCursor::at_current(db).await.unwrap();
+    evaluate(db, 2).await;
+    for (text, fails) in
+        [("ALTER TABLE brakes RENAME TO away", true), ("ALTER TABLE away RENAME TO brakes", false)]
+    {
+        with_pool!(db, p => sqlx::query(text).execute(p).await.map(drop)).unwrap();
+        let events = cursor.new_events(db).await;
+        assert_eq!(events.is_err(), fails, "{events:?}");
+        assert!(fails || events.unwrap().iter().any(|item| item.event == FleetEventKind::FindingOpened));
+    }
+    scratch.close().await;
+}

@@ -1,0 +1,380 @@
+//! Attempt lifecycle: admit, claim, renew and finish. Every transition is a compare-and-set on
+//! state and epoch.
+//!
+//! This file contains the dispatcher's and workers' operations on live attempts. See `completion`
+//! for how attempts end and how that affects their findings.
+use super::rows::{self, AttemptRow};
+use super::transaction::{Tx, retrying, within};
+use super::values::{Ids, Strings};
+use super::{Database, SqlContext, Result, on, on_writer};
+use trued_model::Millis;
+use trued_model::attempt::{Attempt, Plan, Step};
+use trued_model::finding::Finding;
+use trued_model::id::{AttemptId, FileserverId, FindingId, RepositoryId};
+use sqlx::types::Json;
+use std::cmp::Reverse;
+
+mod cancellation;
+mod completion;
+mod success;
+mod write_lock;
+
+pub use cancellation::{cancel_and_postpone, cancel_one};
+pub use completion::{has_lost_or_obsolete, cancel_obsolete, finish, reap_lost, preempt};
+pub(super) use success::SucceededAttempt;
+pub use write_lock::renew_write_lock;
+
+/// Returns all queued and running attempts, including those with expired leases. The concurrency
+/// limits bound the result. Attempts with unknown steps are left to the newer version that created
+/// them.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn live(db: &Database) -> Result<Vec<Attempt>> {
+    let sql = db.engine().sql(
+        "/* attempts::live, sqlite */ SELECT id, finding_id, goal, subject, repair, number, state, lane, priority, plan, \
+                epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
+          WHERE step IN (SELECT value FROM json_each($1)) ORDER BY id",
+        "/* attempts::live, postgres */ SELECT id, finding_id, goal, subject, repair, number, state, lane, priority, \
+                plan, epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
+          WHERE step = ANY($1) ORDER BY id",
+    );
+    let rows: Vec<AttemptRow> = on!(db, p => sqlx::query_as(sql).bind(known_steps()).fetch_all(p).await)
+        .sql_context("reading live attempts")?;
+    rows::convert_all(rows)
+}
+
+/// Returns the repositories that live attempts are modifying on a fileserver, including attempts
+/// with unknown steps. Avoids reading plans, because every inventory comparison calls it (about 30
+/// times per second in a large fleet).
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn repositories_under_repair(db: &Database, fileserver: FileserverId) -> Result<Vec<RepositoryId>> {
+    on!(db, p => sqlx::query_scalar(
+        "/* attempts::repositories_under_repair */ SELECT repository_id FROM attempts \
+          WHERE destination_id = $1 AND repository_id IS NOT NULL",
+    )
+    .bind(fileserver).fetch_all(p).await)
+    .sql_context("reading repositories under repair on a fileserver")
+}
+
+/// Names of the steps that this binary supports.
+fn known_steps() -> Strings {
+    Strings(Step::ALL.iter().map(|step| step.as_str().to_owned()).collect())
+}
+
+/// Counts attempts queued since `since`, by second and repair, for the per-minute rate limit.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn started_since(db: &Database, since: Millis) -> Result<Vec<(Millis, String, i64)>> {
+    on!(db, p => sqlx::query_as(
+        "/* attempts::started_since */ SELECT queued_at / 1000, repair, count(*) FROM \
+           (SELECT queued_at, repair FROM attempts WHERE queued_at >= $1 \
+            UNION ALL SELECT queued_at, repair FROM attempt_history WHERE queued_at >= $1) AS started \
+          GROUP BY queued_at / 1000, repair ORDER BY queued_at / 1000, repair",
+    )
+    .bind(since).fetch_all(p).await)
+    .sql_context("counting started attempts")
+}
+
+#[derive(serde::Serialize)]
+struct PlanRow<'a> {
+    finding_id: i64,
+    repository_id: Option<i64>,
+    step: &'static str,
+    plan: &'a Plan,
+    source_id: Option<i64>,
+    destination_id: Option<i64>,
+    bytes: i64,
+}
+
+impl<'a> From<&'a (Finding, Plan)> for PlanRow<'a> {
+    fn from((finding, plan): &'a (Finding, Plan)) -> Self {
+        Self {
+            finding_id: finding.id.0,
+            repository_id: plan.repository_id.map(|id| id.0),
+            step: plan.step.as_str(),
+            plan,
+            source_id: plan.source_id.map(|id| id.0),
+            destination_id: plan.destination_id.map(|id| id.0),
+            bytes: plan.bytes,
+        }
+    }
+}
+
+/// Queues an attempt for each plan and marks its finding as running, in one transaction. Skips
+/// findings that are no longer ready and subjects that already have an attempt. Returns the new
+/// attempts with their findings.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn admit(db: &Database, admitted: &[(Finding, Plan)]) -> Result<Vec<(AttemptId, FindingId)>> {
+    if admitted.is_empty() {
+        return Ok(Vec::new());
+    }
+    let rows: Vec<PlanRow<'_>> = admitted.iter().map(PlanRow::from).collect();
+    retrying!(try_admit(db, &rows).await)
+}
+
+async fn try_admit(db: &Database, rows: &[PlanRow<'_>]) -> Result<Vec<(AttemptId, FindingId)>> {
+    let context = "admitting attempts";
+    // An asynchronous commit is safe: an attempt has no external effect until it is claimed, and
+    // the claim's commit also flushes this one.
+    let mut tx = Tx::begin_non_durable(db).await?;
+    let ready = lock_ready(&mut tx, &Ids(rows.iter().map(|row| row.finding_id).collect())).await?;
+    let sql = tx.engine().sql(
+        "/* attempts::admit, sqlite */ INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, \
+                number, state, lane, priority, plan, source_id, destination_id, bytes, queued_at) \
+         SELECT f.id, f.goal, f.subject, a.value->>'repository_id', f.repair, a.value->>'step', \
+                1 + COALESCE((SELECT max(h.number) FROM attempt_history h WHERE h.finding_id = f.id), 0), 'queued', \
+                f.lane, f.priority, a.value->'plan', a.value->>'source_id', a.value->>'destination_id', \
+                a.value->>'bytes', (SELECT now FROM clock) \
+           FROM json_each($1) AS a JOIN findings f ON f.id = a.value->>'finding_id' \
+          WHERE f.repair IS NOT NULL AND f.id IN (SELECT value FROM json_each($2)) \
+          ORDER BY a.key ON CONFLICT DO NOTHING RETURNING id, finding_id",
+        "/* attempts::admit, postgres */ INSERT INTO attempts (finding_id, goal, subject, repository_id, repair, step, \
+                number, state, lane, priority, plan, source_id, destination_id, bytes, queued_at) \
+         SELECT f.id, f.goal, f.subject, a.repository_id, f.repair, a.step, \
+                1 + COALESCE((SELECT max(h.number) FROM attempt_history h WHERE h.finding_id = f.id), 0), 'queued', \
+                f.lane, f.priority, a.plan, a.source_id, a.destination_id, a.bytes, (SELECT now FROM clock) \
+           FROM ROWS FROM (jsonb_to_recordset($1) AS (finding_id BIGINT, repository_id BIGINT, step TEXT, \
+                       plan JSONB, source_id BIGINT, destination_id BIGINT, bytes BIGINT)) WITH ORDINALITY \
+                    AS a (finding_id, repository_id, step, plan, source_id, destination_id, bytes, place) \
+           JOIN findings f ON f.id = a.finding_id \
+          WHERE f.repair IS NOT NULL AND f.id = ANY($2) \
+          ORDER BY a.place ON CONFLICT DO NOTHING RETURNING id, finding_id",
+    );
+    let created: Vec<(AttemptId, FindingId)> = within!(&mut tx, c => sqlx::query_as(sql)
+        .bind(Json(rows)).bind(&ready).fetch_all(c).await)
+    .sql_context(context)?;
+    let running = Ids(created.iter().map(|(_, finding)| finding.0).collect());
+    let sql = tx.engine().sql(
+        "/* attempts::start_findings, sqlite */ UPDATE findings SET state = 'running', deferral = NULL \
+          WHERE id IN (SELECT value FROM json_each($1))",
+        "/* attempts::start_findings, postgres */ UPDATE findings SET state = 'running', deferral = NULL \
+          WHERE id = ANY($1)",
+    );
+    within!(&mut tx, c => sqlx::query(sql).bind(&running).execute(c).await.map(drop)).sql_context(context)?;
+    tx.commit().await?;
+    Ok(created)
+}
+
+/// Locks and returns those of the given findings that are ready.
+async fn lock_ready(tx: &mut Tx, ids: &Ids) -> Result<Ids> {
+    let sql = tx.engine().sql(
+        "/* attempts::lock_ready, sqlite */ SELECT id FROM findings \
+          WHERE id IN (SELECT value FROM json_each($1)) AND state = 'ready'",
+        // Forces a lookup by ID: the index of ready findings may be very large.
+        "/* attempts::lock_ready, postgres */ SELECT id FROM findings WHERE id = ANY($1) AND state || '' = 'ready' \
+          ORDER BY id FOR UPDATE",
+    );
+    let ready = within!(tx, c => sqlx::query_scalar(sql).bind(ids).fetch_all(c).await);
+    Ok(Ids(ready.sql_context("locking ready findings")?))
+}
+
+/// Claims up to `limit` queued attempts whose step is in `steps`, highest priority first. In one
+/// transaction, each gets a lease and its repository's incremented repair epoch. An attempt without
+/// a repository has its own epoch, incremented on each claim. An attempt whose repository no longer
+/// exists ends as stale instead.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn claim(
+    db: &Database,
+    worker: &str,
+    limit: i64,
+    lease: Millis,
+    steps: &[&str],
+) -> Result<Vec<Attempt>> {
+    let steps = Strings(steps.iter().map(|&step| step.to_owned()).collect());
+    if !has_queued(db, &steps).await? {
+        return Ok(Vec::new());
+    }
+    retrying!(try_claim(db, worker, limit, lease, &steps).await)
+}
+
+/// Read-only check that avoids a transaction and a write lock. Workers poll every few seconds, and
+/// the queue is usually empty.
+async fn has_queued(db: &Database, steps: &Strings) -> Result<bool> {
+    let sql = db.engine().sql(
+        "/* attempts::has_queued, sqlite */ SELECT EXISTS (SELECT 1 FROM attempts \
+          WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)))",
+        // Fetches the first row by index. With `EXISTS`, a planner that expects many matches scans
+        // past all finished attempts.
+        "/* attempts::has_queued, postgres */ SELECT (SELECT id FROM attempts \
+          WHERE state = 'queued' AND step = ANY($1) ORDER BY priority DESC, id LIMIT 1) IS NOT NULL",
+    );
+    on!(db, p => sqlx::query_scalar(sql).bind(steps).fetch_one(p).await).sql_context("checking for queued attempts")
+}
+
+async fn try_claim(
+    db: &Database,
+    worker: &str,
+    limit: i64,
+    lease: Millis,
+    steps: &Strings,
+) -> Result<Vec<Attempt>> {
+    let context = "claiming attempts";
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        "/* attempts::choose, sqlite */ SELECT id, step FROM attempts \
+          WHERE state = 'queued' AND step IN (SELECT value FROM json_each($1)) \
+          ORDER BY priority DESC, id LIMIT $2",
+        "/* attempts::choose, postgres */ SELECT id, step FROM attempts WHERE state = 'queued' AND step = ANY($1) \
+          ORDER BY priority DESC, id LIMIT $2 FOR UPDATE SKIP LOCKED",
+    );
+    let selected: Vec<(i64, String)> = within!(&mut tx, c => sqlx::query_as(sql)
+        .bind(steps).bind(limit).fetch_all(c).await)
+    .sql_context(context)?;
+    if selected.is_empty() {
+        return Ok(Vec::new());
+    }
+    let purges = selected.iter().filter(|(_, step)| step == Step::Purge.as_str()).map(|(id, _)| *id);
+    let purges = Ids(purges.collect());
+    let selected = Ids(selected.into_iter().map(|(id, _)| id).collect());
+    increment_epochs(&mut tx, &selected).await?;
+    increment_tombstone_epochs(&mut tx, &purges).await?;
+    let rows = assign_to_worker(&mut tx, &selected, worker, lease).await?;
+    let mut claimed: Vec<Attempt> = rows::convert_all(rows)?;
+    let locking = claimed.iter().filter(|one| one.plan.write_lock).map(|one| one.id.0);
+    write_lock::acquire(&mut tx, &Ids(locking.collect()), lease).await?;
+    let vanished = Ids(selected.0.into_iter().filter(|id| claimed.iter().all(|one| one.id.0 != *id)).collect());
+    completion::finish_vanished(&mut tx, &vanished).await?;
+    tx.commit().await?;
+    claimed.sort_by_key(|attempt| (Reverse(attempt.priority), attempt.id));
+    Ok(claimed)
+}
+
+/// Increments the repair epoch of each attempt's repository. A repository has at most one live
+/// attempt.
+async fn increment_epochs(tx: &mut Tx, attempts: &Ids) -> Result<()> {
+    let sql = tx.engine().sql(
+        "/* attempts::increment_epochs, sqlite */ UPDATE repositories SET repair_epoch = repair_epoch + 1 \
+          WHERE id IN (SELECT a.repository_id FROM attempts a JOIN repositories p ON p.id = a.repository_id \
+                        WHERE a.id IN (SELECT value FROM json_each($1)) \
+                          AND (a.step = 'purge' OR p.removed_at IS NULL))",
+        "/* attempts::increment_epochs, postgres */ UPDATE repositories SET repair_epoch = repair_epoch + 1 \
+          WHERE id = ANY (ARRAY(SELECT a.repository_id FROM attempts a JOIN repositories p ON p.id = a.repository_id \
+                                 WHERE a.id = ANY($1) AND (a.step = 'purge' OR p.removed_at IS NULL)))",
+    );
+    within!(tx, c => sqlx::query(sql).bind(attempts).execute(c).await.map(drop))
+        .sql_context("incrementing repair epochs")
+}
+
+/// Increments the repair epoch in tombstones, so that purges of deleted repositories are also
+/// fenced. `purges` is usually empty.
+async fn increment_tombstone_epochs(tx: &mut Tx, purges: &Ids) -> Result<()> {
+    if purges.0.is_empty() {
+        return Ok(());
+    }
+    let sql = tx.engine().sql(
+        "/* attempts::increment_tombstone_epochs, sqlite */ UPDATE tombstones SET repair_epoch = repair_epoch + 1 \
+          WHERE repository_id IN (SELECT repository_id FROM attempts \
+                  WHERE id IN (SELECT value FROM json_each($1)) AND step = 'purge')",
+        "/* attempts::increment_tombstone_epochs, postgres */ UPDATE tombstones SET repair_epoch = repair_epoch + 1 \
+          WHERE repository_id = ANY (ARRAY(SELECT repository_id FROM attempts \
+                  WHERE id = ANY($1) AND step = 'purge'))",
+    );
+    within!(tx, c => sqlx::query(sql).bind(purges).execute(c).await.map(drop))
+        .sql_context("incrementing tombstone repair epochs")
+}
+
+/// Assigns the attempts to `worker`, except those whose repository no longer exists.
+async fn assign_to_worker(tx: &mut Tx, selected: &Ids, worker: &str, lease: Millis) -> Result<Vec<AttemptRow>> {
+    let sql = tx.engine().sql(
+        "/* attempts::claim, sqlite */ UPDATE attempts SET state = 'running', worker = $2, \
+           epoch = COALESCE((SELECT p.repair_epoch FROM repositories p WHERE p.id = attempts.repository_id), \
+                            (SELECT t.repair_epoch FROM tombstones t WHERE t.repository_id = attempts.repository_id), \
+                            epoch + 1), \
+           lease_until = (SELECT now FROM clock) + $3, started_at = (SELECT now FROM clock), progress = NULL \
+          WHERE id IN (SELECT value FROM json_each($1)) AND state = 'queued' \
+            AND (repository_id IS NULL \
+                 OR EXISTS (SELECT 1 FROM repositories p WHERE p.id = attempts.repository_id \
+                            AND (p.removed_at IS NULL OR attempts.step = 'purge')) \
+                 OR (step = 'purge' AND EXISTS (SELECT 1 FROM tombstones t \
+                            WHERE t.repository_id = attempts.repository_id))) \
+         RETURNING id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker, \
+                   lease_until, queued_at, started_at, progress",
+        // Forces a lookup by ID: the index of queued attempts also contains every dead entry since
+        // the last vacuum.
+        "/* attempts::claim, postgres */ UPDATE attempts SET state = 'running', worker = $2, \
+           epoch = COALESCE((SELECT p.repair_epoch FROM repositories p WHERE p.id = attempts.repository_id), \
+                            (SELECT t.repair_epoch FROM tombstones t WHERE t.repository_id = attempts.repository_id), \
+                            epoch + 1), \
+           lease_until = (SELECT now FROM clock) + $3, started_at = (SELECT now FROM clock), progress = NULL \
+          WHERE id = ANY($1) AND state || '' = 'queued' \
+            AND (repository_id IS NULL \
+                 OR EXISTS (SELECT 1 FROM repositories p WHERE p.id = attempts.repository_id \
+                            AND (p.removed_at IS NULL OR attempts.step = 'purge')) \
+                 OR (step = 'purge' AND EXISTS (SELECT 1 FROM tombstones t \
+                            WHERE t.repository_id = attempts.repository_id))) \
+         RETURNING id, finding_id, goal, subject, repair, number, state, lane, priority, plan, epoch, worker, \
+                   lease_until, queued_at, started_at, progress",
+    );
+    within!(tx, c => sqlx::query_as(sql).bind(selected).bind(worker).bind(lease).fetch_all(c).await)
+        .sql_context("claiming attempts")
+}
+
+/// Renews the lease and records progress. Returns `false` if the worker no longer owns the attempt.
+/// An expired lease is never renewed, even if it has not been reaped yet.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn renew(
+    db: &Database,
+    id: AttemptId,
+    epoch: i64,
+    lease: Millis,
+    progress: Option<&str>,
+) -> Result<bool> {
+    let renewed = on_writer!(db, p => sqlx::query(
+        "/* attempts::renew */ UPDATE attempts SET lease_until = (SELECT now FROM clock) + $3, \
+           progress = COALESCE($4, progress) \
+          WHERE id = $1 AND epoch = $2 AND state = 'running' AND lease_until >= (SELECT now FROM clock)",
+    )
+    .bind(id).bind(epoch).bind(lease).bind(progress)
+    .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("renewing an attempt's lease")?;
+    Ok(renewed == 1)
+}
+
+/// Returns whether the attempt is running under `epoch` with an unexpired lease.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn is_lease_valid(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+    on!(db, p => sqlx::query_scalar(
+        "/* attempts::is_lease_valid */ SELECT EXISTS (SELECT 1 FROM attempts WHERE id = $1 AND epoch = $2 \
+            AND state = 'running' AND lease_until >= (SELECT now FROM clock))",
+    )
+    .bind(id).bind(epoch).fetch_one(p).await)
+    .sql_context("checking an attempt's lease")
+}
+
+/// Requeues a running attempt under the same attempt number and releases its write lock.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+    retrying!(try_requeue(db, id, epoch).await)
+}
+
+async fn try_requeue(db: &Database, id: AttemptId, epoch: i64) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let requeued = within!(&mut tx, c => sqlx::query(
+        "/* attempts::requeue */ UPDATE attempts SET state = 'queued', worker = NULL, \
+           epoch = CASE WHEN repository_id IS NULL THEN epoch ELSE 0 END, \
+           lease_until = NULL, started_at = NULL, progress = NULL \
+          WHERE id = $1 AND epoch = $2 AND state = 'running'",
+    )
+    .bind(id).bind(epoch).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("requeueing an attempt")?;
+    if requeued != 1 {
+        return Ok(false);
+    }
+    write_lock::release(&mut tx, &Ids(vec![id.0])).await?;
+    tx.commit().await?;
+    Ok(true)
+}

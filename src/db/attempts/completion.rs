@@ -1,0 +1,393 @@
+//! Completion of attempts. One transaction moves the attempt to history and updates its finding.
+//!
+//! An attempt can still complete after an evaluation has closed its finding.
+use super::success::{self, SucceededAttempt};
+use super::write_lock;
+use crate::rows::{self, AttemptRow};
+use crate::transaction::{Tx, retrying, within};
+use crate::values::{Ids, Strings};
+use crate::{Database, DatabaseError, SqlContext, Pools, Result, on, on_writer};
+use trued_model::attempt::{Attempt, AttemptState, AttemptOutcome};
+use trued_model::finding::{Deferral, FindingState};
+use trued_model::id::{AttemptId, RepositoryId};
+use trued_model::{MAX_LEASE_DURATION, Millis};
+use sqlx::types::Json;
+
+/// Delay for a finding whose attempt was preempted or whose repository no longer exists. Long
+/// enough for the cause to pass or for an evaluation to close the finding.
+const PREEMPTION_DELAY_MS: Millis = 60_000;
+
+/// How long an attempt may keep running after its finding closed. An evaluation often sees a
+/// successful repair before the worker reports it, and such an attempt should not be recorded as
+/// cancelled.
+const CLOSED_GRACE_MS: Millis = 30_000;
+
+/// The update applied to a finding when its attempt ends.
+pub(super) struct FindingTransition {
+    state: FindingState,
+    deferral: Option<Deferral>,
+    wait: Millis,
+    failed: bool,
+    repaired: bool,
+}
+
+impl FindingTransition {
+    /// Ready immediately or after `wait`. Does not count as a failed attempt.
+    const fn retry(wait: Millis, until: Millis) -> Self {
+        let (state, deferral) = if wait > 0 {
+            (FindingState::Waiting, Some(Deferral::CoolingDown { until: Some(until) }))
+        } else {
+            (FindingState::Ready, None)
+        };
+        Self { state, deferral, wait, failed: false, repaired: false }
+    }
+
+    /// Deferred for `wait`. Does not count as a failed attempt.
+    pub(super) const fn waiting(deferral: Deferral, wait: Millis) -> Self {
+        Self { state: FindingState::Waiting, deferral: Some(deferral), wait, failed: false, repaired: false }
+    }
+
+    const fn for_outcome(state: AttemptState, backoff: Millis, until: Millis) -> Self {
+        match state {
+            AttemptState::Succeeded => Self {
+                state: FindingState::Waiting,
+                deferral: Some(Deferral::CoolingDown { until: None }),
+                wait: 0,
+                failed: false,
+                repaired: true,
+            },
+            // A failure waits even with zero backoff: only the promotion of due findings makes it
+            // ready again.
+            AttemptState::Failed => Self {
+                state: FindingState::Waiting,
+                deferral: Some(Deferral::CoolingDown { until: Some(until) }),
+                wait: backoff,
+                failed: true,
+                repaired: false,
+            },
+            _ => Self::retry(backoff, until),
+        }
+    }
+}
+
+/// Moves an attempt to history and updates its finding, in one transaction. After success, the
+/// finding waits for the next evaluation. After failure, its failure count increases and it waits
+/// for `backoff`. After a stale or cancelled attempt, it is ready immediately or after `backoff`.
+///
+/// Returns `false` without writing if the attempt is not running under `epoch`.
+///
+/// # Errors
+/// Fails if the event is not terminal for a running attempt, or on a database error.
+pub async fn finish(
+    db: &Database,
+    id: AttemptId,
+    epoch: i64,
+    ending: &AttemptOutcome,
+    backoff: Millis,
+) -> Result<bool> {
+    let outcome =
+        AttemptState::Running.transition(ending.event).filter(|state| state.is_final()).ok_or_else(|| {
+            DatabaseError::Rejected(format!("event {} cannot finish a running attempt", ending.event))
+        })?;
+    match db.pools() {
+        Pools::Postgres(server) if outcome == AttemptState::Succeeded => {
+            let succeeded = SucceededAttempt { id, epoch, message: ending.message.clone(), bytes: ending.bytes };
+            retrying!(success::succeed(server, &succeeded).await)
+        }
+        _ => retrying!(try_finish(db, id, epoch, outcome, ending, backoff).await),
+    }
+}
+
+async fn try_finish(
+    db: &Database,
+    id: AttemptId,
+    epoch: i64,
+    outcome: AttemptState,
+    ending: &AttemptOutcome,
+    backoff: Millis,
+) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        "/* attempts::lock_running, sqlite */ SELECT id FROM attempts \
+          WHERE id = $1 AND epoch = $2 AND state = 'running'",
+        "/* attempts::lock_running, postgres */ SELECT id FROM attempts \
+          WHERE id = $1 AND epoch = $2 AND state = 'running' FOR UPDATE",
+    );
+    let found: Vec<i64> =
+        within!(&mut tx, c => sqlx::query_scalar(sql).bind(id).bind(epoch).fetch_all(c).await)
+            .sql_context("finishing an attempt")?;
+    if found.is_empty() {
+        return Ok(false);
+    }
+    let now = now(&mut tx).await?;
+    let transition = FindingTransition::for_outcome(outcome, backoff, now + backoff);
+    archive(&mut tx, &Ids(found), outcome, &ending.message, ending.bytes, &transition, now).await?;
+    tx.commit().await?;
+    Ok(true)
+}
+
+pub(super) async fn now(tx: &mut Tx) -> Result<Millis> {
+    within!(tx, c => sqlx::query_scalar("/* attempts::now */ SELECT now FROM clock").fetch_one(c).await)
+        .sql_context("reading the database clock")
+}
+
+/// Moves attempts to history and updates their findings. The transaction must have locked the
+/// attempts.
+pub(super) async fn archive(
+    tx: &mut Tx,
+    ids: &Ids,
+    outcome: AttemptState,
+    message: &str,
+    bytes: i64,
+    transition: &FindingTransition,
+    now: Millis,
+) -> Result<()> {
+    let context = "finishing attempts";
+    if ids.0.is_empty() {
+        return Ok(());
+    }
+    update_findings(tx, ids, transition, now).await?;
+    write_lock::release(tx, ids).await?;
+    let sql = tx.engine().sql(
+        "/* attempts::keep, sqlite */ INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, \
+                repair, step, number, outcome, plan, source_id, destination_id, bytes, epoch, worker, queued_at, \
+                started_at, finished_at, message) \
+         SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan, source_id, \
+                destination_id, $3, epoch, worker, queued_at, started_at, $4, $5 \
+           FROM attempts WHERE id IN (SELECT value FROM json_each($1))",
+        "/* attempts::keep, postgres */ INSERT INTO attempt_history (id, finding_id, goal, subject, repository_id, \
+                repair, step, number, outcome, plan, source_id, destination_id, bytes, epoch, worker, queued_at, \
+                started_at, finished_at, message) \
+         SELECT id, finding_id, goal, subject, repository_id, repair, step, number, $2, plan, source_id, \
+                destination_id, $3, epoch, worker, queued_at, started_at, $4, $5 \
+           FROM attempts WHERE id = ANY($1)",
+    );
+    within!(&mut *tx, c => sqlx::query(sql)
+        .bind(ids).bind(outcome.as_str()).bind(bytes).bind(now).bind(message)
+        .execute(c).await.map(drop))
+    .sql_context(context)?;
+    let sql = tx.engine().sql(
+        "/* attempts::archive, sqlite */ DELETE FROM attempts WHERE id IN (SELECT value FROM json_each($1))",
+        "/* attempts::archive, postgres */ DELETE FROM attempts WHERE id = ANY($1)",
+    );
+    within!(tx, c => sqlx::query(sql).bind(ids).execute(c).await.map(drop)).sql_context(context)
+}
+
+async fn update_findings(tx: &mut Tx, attempts: &Ids, transition: &FindingTransition, now: Millis) -> Result<()> {
+    // If the goal has since become report-only, the finding has no repair and must not become
+    // ready.
+    let sql = tx.engine().sql(
+        "/* attempts::update_findings, sqlite */ UPDATE findings SET \
+           state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at = $4, \
+           tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
+          WHERE state = 'running' AND id IN (SELECT finding_id FROM attempts \
+                  WHERE id IN (SELECT value FROM json_each($1)))",
+        "/* attempts::update_findings, postgres */ UPDATE findings SET \
+           state = CASE WHEN repair IS NULL THEN 'waiting' ELSE $2 END, deferral = $3, next_at = $4, \
+           tries = tries + $5, repaired_at = CASE WHEN $6 THEN $7 ELSE repaired_at END \
+          WHERE state = 'running' AND id = ANY (ARRAY(SELECT finding_id FROM attempts WHERE id = ANY($1)))",
+    );
+    within!(tx, c => sqlx::query(sql)
+        .bind(attempts).bind(transition.state.as_str()).bind(transition.deferral.as_ref().map(Json))
+        .bind(now + transition.wait).bind(i32::from(transition.failed)).bind(transition.repaired).bind(now)
+        .execute(c).await.map(drop))
+    .sql_context("updating the findings of finished attempts")
+}
+
+/// Ends as stale the selected attempts whose repository was removed or no longer exists.
+pub(super) async fn finish_vanished(tx: &mut Tx, ids: &Ids) -> Result<()> {
+    if ids.0.is_empty() {
+        return Ok(());
+    }
+    let now = now(tx).await?;
+    let transition = FindingTransition::retry(PREEMPTION_DELAY_MS, now + PREEMPTION_DELAY_MS);
+    archive(tx, ids, AttemptState::Stale, "the repository no longer exists", 0, &transition, now).await
+}
+
+/// Returns whether [`reap_lost`] and [`cancel_obsolete`], respectively, have work: a lease has
+/// expired or is implausibly long, or an attempt is obsolete. Needs no transaction, because every
+/// dispatch round calls it and usually finds nothing.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn has_lost_or_obsolete(db: &Database) -> Result<(bool, bool)> {
+    on!(db, p => sqlx::query_as(
+        "/* attempts::has_lost_or_obsolete */ SELECT \
+           EXISTS (SELECT 1 FROM attempts WHERE state = 'running' AND lease_until < (SELECT now FROM clock)) \
+           OR EXISTS (SELECT 1 FROM attempts WHERE state = 'running' AND lease_until > (SELECT now FROM clock) + $2), \
+           EXISTS (SELECT 1 FROM attempts a WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL \
+                      AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
+                            WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $1))) \
+           OR EXISTS (SELECT 1 FROM attempts a JOIN fileservers d ON d.id IN (a.source_id, a.destination_id) \
+                       WHERE d.health = 'offline' AND a.step <> 'exec')",
+    )
+    .bind(CLOSED_GRACE_MS).bind(MAX_LEASE_DURATION).fetch_one(p).await)
+    .sql_context("checking for lost or obsolete attempts")
+}
+
+/// Ends up to `limit` attempts with expired leases as lost, makes their findings ready, and returns
+/// the attempts in their previous state. First shortens leases that predate a backward clock step;
+/// a live worker will renew its lease. Locked rows are left for the next call.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
+    on_writer!(db, p => sqlx::query(
+        "/* attempts::shorten */ UPDATE attempts SET lease_until = (SELECT now FROM clock) + $1 \
+          WHERE state = 'running' AND lease_until > (SELECT now FROM clock) + $1",
+    )
+    .bind(MAX_LEASE_DURATION).execute(p).await.map(drop))
+    .sql_context("shortening leases after a backward clock step")?;
+    retrying!(try_reap_lost(db, limit).await)
+}
+
+async fn try_reap_lost(db: &Database, limit: i64) -> Result<Vec<Attempt>> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        "/* attempts::lost, sqlite */ SELECT id, finding_id, goal, subject, repair, number, state, lane, priority, \
+                plan, epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
+          WHERE state = 'running' AND lease_until < (SELECT now FROM clock) \
+            AND step IN (SELECT value FROM json_each($2)) ORDER BY lease_until LIMIT $1",
+        "/* attempts::lost, postgres */ SELECT id, finding_id, goal, subject, repair, number, state, lane, priority, \
+                plan, epoch, worker, lease_until, queued_at, started_at, progress FROM attempts \
+          WHERE state = 'running' AND lease_until < (SELECT now FROM clock) AND step = ANY($2) \
+          ORDER BY lease_until LIMIT $1 FOR UPDATE SKIP LOCKED",
+    );
+    let rows: Vec<AttemptRow> = within!(&mut tx, c => sqlx::query_as(sql)
+        .bind(limit).bind(super::known_steps()).fetch_all(c).await)
+    .sql_context("selecting lost attempts")?;
+    if rows.is_empty() {
+        return Ok(Vec::new());
+    }
+    let lost: Vec<Attempt> = rows::convert_all(rows)?;
+    let now = now(&mut tx).await?;
+    let ids = Ids(lost.iter().map(|attempt| attempt.id.0).collect());
+    archive(&mut tx, &ids, AttemptState::Lost, "the worker's lease expired", 0, &FindingTransition::retry(0, now), now)
+        .await?;
+    tx.commit().await?;
+    Ok(lost)
+}
+
+/// Cancels attempts whose finding is closed or whose source or destination is offline, and returns
+/// their number. Workers notice at their next lease renewal.
+///
+/// A running attempt may continue for 30 s after its finding closed, because it probably caused the
+/// closure. An `exec` step may have an offline destination, since that may be what it repairs.
+/// Locked rows, for example during a renewal, are left for the next call.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn cancel_obsolete(db: &Database, limit: i64) -> Result<u64> {
+    let mut cancelled = 0;
+    for reason in [ObsoleteReason::FindingClosed, ObsoleteReason::DestinationOffline, ObsoleteReason::SourceOffline] {
+        cancelled += retrying!(cancel(db, limit, reason).await)?;
+    }
+    Ok(cancelled)
+}
+
+#[derive(Clone, Copy)]
+enum ObsoleteReason {
+    FindingClosed,
+    DestinationOffline,
+    /// The worker cannot distinguish an offline source from a slow checksum and would wait for
+    /// minutes.
+    SourceOffline,
+}
+
+impl ObsoleteReason {
+    const fn sql(self, engine: crate::Engine) -> &'static str {
+        match self {
+            Self::FindingClosed => engine.sql(
+                "/* attempts::of_closed, sqlite */ SELECT a.id FROM attempts a \
+                  WHERE NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = a.finding_id) \
+                    AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
+                          WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $2)) \
+                  ORDER BY a.id LIMIT $1",
+                // A subquery per attempt is cheap because attempts are few. An anti-join would scan
+                // all findings.
+                "/* attempts::of_closed, postgres */ SELECT a.id FROM attempts a \
+                  WHERE (SELECT f.id FROM findings f WHERE f.id = a.finding_id) IS NULL \
+                    AND (a.state = 'queued' OR NOT EXISTS (SELECT 1 FROM finding_history h \
+                          WHERE h.id = a.finding_id AND h.closed_at > (SELECT now FROM clock) - $2)) \
+                  ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
+            ),
+            Self::DestinationOffline => engine.sql(
+                "/* attempts::of_away, sqlite */ SELECT a.id FROM attempts a \
+                   JOIN fileservers d ON d.id = a.destination_id \
+                  WHERE d.health = 'offline' AND a.step <> 'exec' ORDER BY a.id LIMIT $1",
+                "/* attempts::of_away, postgres */ SELECT a.id FROM attempts a \
+                   JOIN fileservers d ON d.id = a.destination_id \
+                  WHERE d.health = 'offline' AND a.step <> 'exec' ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
+            ),
+            Self::SourceOffline => engine.sql(
+                "/* attempts::from_away, sqlite */ SELECT a.id FROM attempts a \
+                   JOIN fileservers s ON s.id = a.source_id WHERE s.health = 'offline' ORDER BY a.id LIMIT $1",
+                "/* attempts::from_away, postgres */ SELECT a.id FROM attempts a \
+                   JOIN fileservers s ON s.id = a.source_id WHERE s.health = 'offline' \
+                  ORDER BY a.id LIMIT $1 FOR UPDATE OF a SKIP LOCKED",
+            ),
+        }
+    }
+
+    const fn message(self) -> &'static str {
+        match self {
+            Self::FindingClosed => "its finding was closed by an evaluation",
+            Self::DestinationOffline => "its destination is offline",
+            Self::SourceOffline => "its source is offline",
+        }
+    }
+}
+
+async fn cancel(db: &Database, limit: i64, reason: ObsoleteReason) -> Result<u64> {
+    let context = "cancelling obsolete attempts";
+    let mut tx = Tx::begin(db).await?;
+    let sql = reason.sql(tx.engine());
+    let found: std::result::Result<Vec<i64>, sqlx::Error> = match reason {
+        ObsoleteReason::FindingClosed => {
+            within!(&mut tx, c => sqlx::query_scalar(sql).bind(limit).bind(CLOSED_GRACE_MS).fetch_all(c).await)
+        }
+        ObsoleteReason::DestinationOffline | ObsoleteReason::SourceOffline => {
+            within!(&mut tx, c => sqlx::query_scalar(sql).bind(limit).fetch_all(c).await)
+        }
+    };
+    let ids = Ids(found.sql_context(context)?);
+    if ids.0.is_empty() {
+        return Ok(0);
+    }
+    let now = now(&mut tx).await?;
+    archive(&mut tx, &ids, AttemptState::Cancelled, reason.message(), 0, &FindingTransition::retry(0, now), now).await?;
+    tx.commit().await?;
+    Ok(ids.0.len() as u64)
+}
+
+/// Cancels a repository's live attempt if its repair is preemptible, and returns whether it did.
+/// The finding waits one minute so that the more urgent repair can start.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn preempt(db: &Database, id: RepositoryId, preemptible: &[&str]) -> Result<bool> {
+    let preemptible = Strings(preemptible.iter().map(|&repair| repair.to_owned()).collect());
+    retrying!(try_preempt(db, id, &preemptible).await)
+}
+
+async fn try_preempt(db: &Database, id: RepositoryId, preemptible: &Strings) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        "/* attempts::yielding, sqlite */ SELECT id FROM attempts \
+          WHERE repository_id = $1 AND repair IN (SELECT value FROM json_each($2))",
+        "/* attempts::yielding, postgres */ SELECT id FROM attempts \
+          WHERE repository_id = $1 AND repair = ANY($2) FOR UPDATE",
+    );
+    let found: Vec<i64> =
+        within!(&mut tx, c => sqlx::query_scalar(sql).bind(id).bind(preemptible).fetch_all(c).await)
+            .sql_context("preempting an attempt")?;
+    if found.is_empty() {
+        return Ok(false);
+    }
+    let now = now(&mut tx).await?;
+    let transition = FindingTransition::retry(PREEMPTION_DELAY_MS, now + PREEMPTION_DELAY_MS);
+    archive(&mut tx, &Ids(found), AttemptState::Cancelled, "preempted by a more urgent repair", 0, &transition, now)
+        .await?;
+    tx.commit().await?;
+    Ok(true)
+}

@@ -1,0 +1,253 @@
+//! Persistence of circuit breakers and the findings they hold.
+//!
+//! State transitions are computed by [`circuit_breaker::next_state`]. Each held finding names its
+//! breaker, so that a reset releases exactly those findings, in batches.
+use super::audit::PendingAuditEntry;
+use super::transaction::{Tx, retrying, within};
+use super::values::Ids;
+use super::{Database, SqlContext, Result, on};
+use trued_model::Millis;
+use trued_model::circuit_breaker::{self, CircuitBreaker, BreakerObservation};
+use trued_model::finding::Deferral;
+use trued_model::id::FindingId;
+use sqlx::types::Json;
+
+#[derive(sqlx::FromRow)]
+struct BreakerRow {
+    name: String,
+    since: Millis,
+    reason: String,
+    clear_count: i64,
+    clear_since: Option<Millis>,
+    approved_at: Option<Millis>,
+    tripped: bool,
+}
+
+impl From<BreakerRow> for CircuitBreaker {
+    fn from(row: BreakerRow) -> Self {
+        let BreakerRow { name, since, reason, clear_count: clear, clear_since, approved_at: approved, tripped: holds } = row;
+        Self { name, since, reason, clear_count: clear, clear_since, approved_at: approved, tripped: holds }
+    }
+}
+
+/// Returns the breakers that are tripped, approved or still have findings to release, ordered by
+/// name. The table is small.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn all(db: &Database) -> Result<Vec<CircuitBreaker>> {
+    let rows: Vec<BreakerRow> = on!(db, p => sqlx::query_as(
+        "/* circuit_breakers::all */ SELECT name, since, reason, clear, clear_since, approved, holds FROM brakes ORDER BY name",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading circuit breakers")?;
+    Ok(rows.into_iter().map(CircuitBreaker::from).collect())
+}
+
+/// Returns the value of a counter, or 0 if it does not exist.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn counter_value(db: &Database, counter: &str) -> Result<i64> {
+    on!(db, p => sqlx::query_scalar(
+        "/* circuit_breakers::counter_value */ SELECT COALESCE((SELECT value FROM counters WHERE name = $1), 0)",
+    )
+    .bind(counter).fetch_one(p).await)
+    .sql_context("reading a counter")
+}
+
+/// Applies an observation to each named breaker and stores the resulting state.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn observe(db: &Database, observations: &[(String, BreakerObservation)]) -> Result<()> {
+    retrying!(try_observe(db, observations).await)
+}
+
+async fn try_observe(db: &Database, observations: &[(String, BreakerObservation)]) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    for (name, observation) in observations {
+        apply_observation(&mut tx, name, observation).await?;
+    }
+    tx.commit().await
+}
+
+/// Applies one observation and returns the breaker's new state.
+pub(super) async fn apply_observation(tx: &mut Tx, name: &str, observation: &BreakerObservation) -> Result<Option<CircuitBreaker>> {
+    let sql = tx.engine().sql(
+        "/* circuit_breakers::find, sqlite */ SELECT name, since, reason, clear, clear_since, approved, holds \
+           FROM brakes WHERE name = $1",
+        "/* circuit_breakers::find, postgres */ SELECT name, since, reason, clear, clear_since, approved, holds \
+           FROM brakes WHERE name = $1 FOR UPDATE",
+    );
+    let row: Option<BreakerRow> =
+        within!(&mut *tx, c => sqlx::query_as(sql).bind(name).fetch_optional(c).await)
+            .sql_context("reading a circuit breaker")?;
+    let before = row.map(CircuitBreaker::from);
+    let after = circuit_breaker::next_state(name, before.clone(), observation);
+    if let Some(breaker) = after.as_ref().filter(|_| after != before) {
+        write(tx, breaker).await?;
+        if breaker.tripped != before.is_some_and(|before| before.tripped) {
+            PendingAuditEntry::for_breaker(breaker).insert(tx).await?;
+        }
+    }
+    Ok(after)
+}
+
+async fn write(tx: &mut Tx, breaker: &CircuitBreaker) -> Result<()> {
+    within!(tx, c => sqlx::query(
+        "/* circuit_breakers::write */ INSERT INTO brakes (name, since, reason, clear, clear_since, approved, holds) \
+         VALUES ($1, $2, $3, $4, $5, $6, $7) \
+         ON CONFLICT (name) DO UPDATE SET since = excluded.since, reason = excluded.reason, clear = excluded.clear, \
+            clear_since = excluded.clear_since, approved = excluded.approved, holds = excluded.holds",
+    )
+    .bind(&breaker.name).bind(breaker.since).bind(&breaker.reason).bind(breaker.clear_count).bind(breaker.clear_since)
+    .bind(breaker.approved_at).bind(breaker.tripped)
+    .execute(c).await.map(drop))
+    .sql_context("writing a circuit breaker")
+}
+
+/// Overrides tripped breakers until their causes clear, and audits this in the same transaction.
+/// Returns the names of the breakers that were tripped.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn approve(db: &Database, names: &[String], actor: &str, reason: &str) -> Result<Vec<String>> {
+    retrying!(try_approve(db, names, actor, reason).await)
+}
+
+async fn try_approve(db: &Database, names: &[String], actor: &str, reason: &str) -> Result<Vec<String>> {
+    let context = "approving a circuit breaker";
+    let mut tx = Tx::begin(db).await?;
+    let mut released = Vec::new();
+    for name in names {
+        let row: Option<(Millis, String)> = within!(&mut tx, c => sqlx::query_as(
+            "/* circuit_breakers::approve */ UPDATE brakes SET holds = FALSE, approved = (SELECT now FROM clock) \
+              WHERE name = $1 AND holds RETURNING since, reason",
+        )
+        .bind(name).fetch_optional(c).await)
+        .sql_context(context)?;
+        let Some((since, cause)) = row else { continue };
+        let detail = serde_json::json!({ "since": since, "saw": cause });
+        within!(&mut tx, c => sqlx::query(
+            "/* circuit_breakers::audit */ INSERT INTO audit (at, who, what, subject, reason, detail) \
+             SELECT now, $1, 'brake.approve', $2, $3, $4 FROM clock",
+        )
+        .bind(actor).bind(name).bind(reason).bind(Json(&detail)).execute(c).await.map(drop))
+        .sql_context(context)?;
+        released.push(name.clone());
+    }
+    tx.commit().await?;
+    Ok(released)
+}
+
+/// Holds ready findings if the breaker is still tripped. Returns their number.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn hold(db: &Database, name: &str, findings: &[FindingId]) -> Result<u64> {
+    if findings.is_empty() {
+        return Ok(0);
+    }
+    let ids = Ids(findings.iter().map(|id| id.0).collect());
+    retrying!(try_hold(db, name, &ids).await)
+}
+
+async fn try_hold(db: &Database, name: &str, ids: &Ids) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        "/* circuit_breakers::hold, sqlite */ UPDATE findings SET state = 'held', held_by = $2, deferral = $3 \
+          WHERE id IN (SELECT value FROM json_each($1)) AND state = 'ready' \
+            AND EXISTS (SELECT 1 FROM brakes b WHERE b.name = $2 AND b.holds)",
+        "/* circuit_breakers::hold, postgres */ UPDATE findings SET state = 'held', held_by = $2, deferral = $3 \
+          WHERE id = ANY($1) AND state = 'ready' \
+            AND EXISTS (SELECT 1 FROM brakes b WHERE b.name = $2 AND b.holds)",
+    );
+    let held = within!(&mut tx, c => sqlx::query(sql).bind(ids).bind(name).bind(Json(deferral_for(name)))
+        .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("holding findings")?;
+    tx.commit().await?;
+    Ok(held)
+}
+
+/// Returns the deferral for findings held by the named breaker.
+pub(super) fn deferral_for(name: &str) -> Deferral {
+    Deferral::BreakerTripped { name: name.to_owned() }
+}
+
+/// Returns up to `limit` findings per reset or approved breaker to the waiting state, and deletes
+/// reset breakers that hold no findings. Returns the number released.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn release(db: &Database, limit: i64) -> Result<u64> {
+    let mut released = 0;
+    for breaker in all(db).await?.into_iter().filter(|breaker| !breaker.tripped) {
+        // An approved breaker may have nothing to release for a long time, so check without a write
+        // lock first.
+        let any: bool = on!(db, p => sqlx::query_scalar(
+            "/* circuit_breakers::anything_held */ SELECT EXISTS (SELECT 1 FROM findings WHERE state = 'held' AND held_by = $1)",
+        )
+        .bind(&breaker.name).fetch_one(p).await)
+        .sql_context("checking for findings to release")?;
+        if !any && !breaker.is_reset() {
+            continue;
+        }
+        let count = retrying!(try_release(db, &breaker, limit).await)?;
+        released += count;
+    }
+    Ok(released)
+}
+
+async fn try_release(db: &Database, breaker: &CircuitBreaker, limit: i64) -> Result<u64> {
+    let context = "releasing findings held by a circuit breaker";
+    let mut tx = Tx::begin(db).await?;
+    let sql = tx.engine().sql(
+        "/* circuit_breakers::release, sqlite */ UPDATE findings SET state = 'waiting', held_by = NULL, deferral = NULL \
+          WHERE id IN (SELECT id FROM findings WHERE state = 'held' AND held_by = $1 ORDER BY id LIMIT $2)",
+        "/* circuit_breakers::release, postgres */ UPDATE findings SET state = 'waiting', held_by = NULL, deferral = NULL \
+          WHERE id = ANY (ARRAY(SELECT id FROM findings WHERE state = 'held' AND held_by = $1 \
+                          ORDER BY id LIMIT $2 FOR UPDATE))",
+    );
+    let released = within!(&mut tx, c => sqlx::query(sql).bind(&breaker.name).bind(limit)
+        .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
+    if released == 0 && breaker.is_reset() {
+        within!(&mut tx, c => sqlx::query(
+            "/* circuit_breakers::forget */ DELETE FROM brakes WHERE name = $1 AND NOT holds AND approved IS NULL",
+        )
+        .bind(&breaker.name).execute(c).await.map(drop))
+        .sql_context(context)?;
+    }
+    tx.commit().await?;
+    Ok(released)
+}
+
+/// Returns the start time of the last completed evaluation of the goal of the breaker's first held
+/// finding, or `None` if it holds no findings.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn last_evaluated_at(db: &Database, name: &str) -> Result<Option<Millis>> {
+    // With `=`, PostgreSQL would scan all findings by ID whenever it estimates that many are held.
+    on!(db, p => sqlx::query_scalar(
+        "/* circuit_breakers::last_evaluated_at */ SELECT COALESCE(g.finished_at, 0) \
+           FROM (SELECT goal, held_by FROM findings WHERE state = 'held' AND held_by >= $1 ORDER BY held_by, id LIMIT 1) n \
+           JOIN goal_states g ON g.goal = n.goal WHERE n.held_by = $1",
+    )
+    .bind(name).fetch_optional(p).await)
+    .sql_context("reading the last evaluation time of held findings")
+}
+
+/// Counts held findings per breaker using an index, ordered by breaker name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn held_counts(db: &Database) -> Result<Vec<(String, i64)>> {
+    on!(db, p => sqlx::query_as(
+        "/* circuit_breakers::held_counts */ SELECT held_by, count(*) FROM findings \
+          WHERE state = 'held' AND held_by IS NOT NULL GROUP BY held_by ORDER BY held_by",
+    )
+    .fetch_all(p).await)
+    .sql_context("counting findings held by circuit breakers")
+}

@@ -1,0 +1,177 @@
+//! Components and their public keys.
+//!
+//! The ID of a revoked component is never reused.
+use super::transaction::{Tx, within};
+use super::values::parse_enum;
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
+use trued_model::Millis;
+use trued_model::grant::{Component, Role};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+
+#[derive(sqlx::FromRow)]
+struct ComponentRow {
+    id: String,
+    role: String,
+    name: String,
+    public_key: Vec<u8>,
+}
+
+impl TryFrom<ComponentRow> for Component {
+    type Error = DatabaseError;
+
+    fn try_from(row: ComponentRow) -> Result<Self> {
+        let public_key = STANDARD.encode(row.public_key);
+        Ok(Self { id: row.id, name: row.name, role: parse_enum(&row.role)?, public_key })
+    }
+}
+
+/// Returns all components that are not revoked, ordered by ID.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn list(db: &Database) -> Result<Vec<Component>> {
+    let rows: Vec<ComponentRow> = on!(db, p => sqlx::query_as(
+        "/* components::list */ SELECT id, role, name, public_key FROM parts WHERE withdrawn_at IS NULL",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading components")?;
+    let mut components: Vec<Component> = super::rows::convert_all(rows)?;
+    // Sort by bytes instead of the server's collation, because agents compare a digest of this
+    // list.
+    components.sort_by(|a, b| a.id.cmp(&b.id));
+    Ok(components)
+}
+
+/// The last heartbeat of a controller, worker or router.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ComponentHeartbeat {
+    /// Component ID.
+    pub id: String,
+    /// Component role.
+    pub role: Role,
+    /// Time of the last heartbeat, if any.
+    pub seen_at: Option<Millis>,
+}
+
+/// Returns the last heartbeat of every component except agents, ordered by role and ID. Agent
+/// liveness is stored with the fileserver.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn heartbeats(db: &Database) -> Result<Vec<ComponentHeartbeat>> {
+    let rows: Vec<(String, String, Option<Millis>)> = on!(db, p => sqlx::query_as(
+        "/* components::heartbeats */ SELECT id, role, seen_at FROM parts \
+          WHERE withdrawn_at IS NULL AND role <> 'agent' ORDER BY role, id LIMIT 1000",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading component heartbeats")?;
+    rows.into_iter().map(|(id, role, seen_at)| Ok(ComponentHeartbeat { id, role: parse_enum(&role)?, seen_at })).collect()
+}
+
+/// Adds a component. Does nothing if it already exists.
+///
+/// # Errors
+/// Fails if the ID belongs to another key, or on a database error.
+pub async fn add(db: &Database, component: &Component) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    insert(&mut tx, component).await?;
+    tx.commit().await
+}
+
+/// Like [`add`], for an operator who requests credentials. Replaces unused credentials with the
+/// same name and role, because the earlier response with the key may have been lost.
+///
+/// # Errors
+/// Fails if the ID belongs to a component that has already run, or on a database error.
+pub async fn enroll(db: &Database, component: &Component) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    delete_unused(&mut tx, component).await?;
+    insert(&mut tx, component).await?;
+    tx.commit().await
+}
+
+/// Deletes the key of a component that never started. An agent's activity is recorded only on its
+/// fileserver.
+pub(super) async fn delete_unused(tx: &mut Tx, component: &Component) -> Result<()> {
+    within!(tx, c => sqlx::query(
+        "/* components::delete_unused */ DELETE FROM parts WHERE id = $1 AND role = $2 AND withdrawn_at IS NULL \
+            AND started_at IS NULL AND seen_at IS NULL \
+            AND NOT EXISTS (SELECT 1 FROM fileservers f WHERE f.name = parts.id AND f.seen_at IS NOT NULL)",
+    )
+    .bind(&component.id).bind(component.role.as_str()).execute(c).await.map(drop))
+    .sql_context("deleting unused credentials")
+}
+
+/// Like [`add`], within a transaction.
+pub(super) async fn insert(tx: &mut Tx, component: &Component) -> Result<()> {
+    let context = "adding a component";
+    let key = STANDARD.decode(&component.public_key).ok().filter(|key| key.len() == 32).ok_or_else(|| {
+        DatabaseError::Rejected(format!("the public key of component {} is not 32 bytes in base64", component.id))
+    })?;
+    let inserted = within!(tx, c => sqlx::query(
+        "/* components::insert */ INSERT INTO parts (id, role, name, public_key, created_at) \
+         SELECT $1, $2, $3, $4, now FROM clock WHERE true ON CONFLICT (id) DO NOTHING",
+    )
+    .bind(&component.id).bind(component.role.as_str()).bind(&component.name).bind(&key)
+    .execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
+    if inserted == 1 {
+        return Ok(());
+    }
+    let matching: i64 = within!(tx, c => sqlx::query_scalar(
+        "/* components::same */ SELECT count(*) FROM parts \
+          WHERE id = $1 AND role = $2 AND public_key = $3 AND withdrawn_at IS NULL",
+    )
+    .bind(&component.id).bind(component.role.as_str()).bind(&key)
+    .fetch_one(c).await)
+    .sql_context(context)?;
+    if matching == 1 {
+        return Ok(());
+    }
+    Err(DatabaseError::Rejected(format!("ID {} is already used by another component or key", component.id)))
+}
+
+/// Permanently revokes a component. Returns whether it was active.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn revoke(db: &Database, id: &str) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let revoked = within!(&mut tx, c => sqlx::query(
+        "/* components::revoke */ UPDATE parts SET withdrawn_at = (SELECT now FROM clock) \
+          WHERE id = $1 AND withdrawn_at IS NULL",
+    )
+    .bind(id).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("revoking a component")?;
+    tx.commit().await?;
+    Ok(revoked > 0)
+}
+
+/// Returns whether a component was revoked. An unknown component is not considered revoked, because
+/// the database may be older than the component.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn is_revoked(db: &Database, id: &str) -> Result<bool> {
+    let found: i64 = on!(db, p => sqlx::query_scalar(
+        "/* components::is_revoked */ SELECT count(*) FROM parts WHERE id = $1 AND withdrawn_at IS NOT NULL",
+    )
+    .bind(id).fetch_one(p).await)
+    .sql_context("checking whether a component was revoked")?;
+    Ok(found > 0)
+}
+
+/// Records a heartbeat, and the start time if `started` is set.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_heartbeat(db: &Database, id: &str, started: bool) -> Result<()> {
+    on_writer!(db, p => sqlx::query(
+        "/* components::record_heartbeat */ UPDATE parts SET seen_at = (SELECT now FROM clock), \
+           started_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE started_at END WHERE id = $1",
+    )
+    .bind(id).bind(started)
+    .execute(p).await.map(drop))
+    .sql_context("recording a component heartbeat")
+}

@@ -1,0 +1,376 @@
+//! Evacuation of fileservers, including permanently lost ones.
+//!
+//! An evacuation starts in the same transaction as its capacity check, so two evacuations never
+//! rely on the same free space. A lost fileserver is never contacted again. Each of its replica
+//! rows is deleted under the repository lock, and only if enough healthy replicas exist elsewhere
+//! or the repository was removed.
+use super::transaction::{Tx, retrying, within};
+use super::values::Ids;
+use super::{Database, DatabaseError, SqlContext, Result, fileservers, on, on_writer, repositories};
+use trued_model::Millis;
+use trued_model::finding::Deferral;
+use trued_model::fleet::Health;
+use trued_model::id::{FileserverId, RepositoryId};
+use sqlx::types::Json;
+
+mod lost;
+
+pub use lost::delete_lost_replicas;
+
+/// Number of a fileserver's repositories processed per batch.
+const BATCH_SIZE: i64 = 2_000;
+
+/// Above this many replicas, drain progress uses the maintained counter. At or below it, rows are
+/// counted, so that a wrong counter cannot complete a drain.
+const EXACT_COUNT_LIMIT: i64 = 10_000;
+
+/// Totals over the repositories that an evacuation would leave under-replicated.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EvacuationTotals {
+    /// Number of repositories.
+    pub repositories: i64,
+    /// The highest replication factor among them.
+    pub max_replication_factor: i64,
+    /// Total size of all replicas to create, in bytes.
+    pub bytes: i64,
+    /// Total size of one replica of each repository, in bytes.
+    pub unique_bytes: i64,
+    /// Size of the largest repository, in bytes.
+    pub largest_bytes: i64,
+    /// Bytes stored on each evacuating fileserver.
+    pub bytes_by_fileserver: Vec<(FileserverId, i64)>,
+}
+
+/// Progress of one fileserver's evacuation.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
+pub struct Drain {
+    /// Fileserver ID.
+    pub id: FileserverId,
+    /// Fileserver name.
+    pub name: String,
+    /// Fileserver health.
+    pub health: String,
+    /// Start time of the evacuation.
+    pub since: Millis,
+    /// Number of replicas at the start.
+    pub replicas: i64,
+    /// Number of replicas at the last check.
+    pub left: i64,
+    /// When that number last changed.
+    pub moved_at: Millis,
+    /// When an operator declared the fileserver lost.
+    pub lost_at: Option<Millis>,
+    /// Running Git processes in its last status report.
+    pub processes: i64,
+    /// Time of that report.
+    pub seen_at: Option<Millis>,
+    /// Whether an attempt is running on a repository that it stores.
+    pub working: bool,
+}
+
+impl Drain {
+    /// Whether the fileserver is empty, this has been recorded, and a later status report shows no
+    /// running processes. A lost fileserver needs no status report.
+    #[must_use]
+    pub fn is_done(&self, remaining: i64) -> bool {
+        let empty = remaining == 0 && self.left == 0;
+        let idle = self.health == Health::Online.as_str()
+            && self.processes == 0
+            && self.seen_at.is_some_and(|seen| seen > self.moved_at);
+        empty && (idle || self.lost_at.is_some())
+    }
+}
+
+/// Starts evacuating fileservers if `decide` approves. `decide` receives every fileserver that
+/// would then be leaving, and the capacity required. Concurrent evacuation changes are blocked
+/// meanwhile. Changes nothing unless `write` is set.
+///
+/// # Errors
+/// Fails on a database error. The inner error comes from `decide`.
+pub async fn evacuate<T, E>(
+    db: &Database,
+    ids: &[FileserverId],
+    lost: bool,
+    write: bool,
+    decide: impl FnOnce(&[FileserverId], &EvacuationTotals) -> std::result::Result<T, E>,
+) -> Result<std::result::Result<T, E>> {
+    let is_leaving =
+        |id: &FileserverId, intent: &str| ids.contains(id) || matches!(intent, "evacuate" | "retire");
+    let mut all = fileservers::all(db).await?;
+    all.retain(|fileserver| is_leaving(&fileserver.id, fileserver.intent.as_str()));
+    let mut summed: Vec<FileserverId> = all.into_iter().map(|fileserver| fileserver.id).collect();
+    summed.sort_unstable();
+    let mut tx = Tx::begin(db).await?;
+    // Sum before locking: this scans all replicas on these fileservers, and the lock would block
+    // status updates for the whole fleet.
+    let mut demand = compute_demand(&mut tx, &to_ids(&summed)).await?;
+    let intents = lock(&mut tx).await?;
+    let leaving: Vec<FileserverId> =
+        intents.into_iter().filter(|(id, intent)| is_leaving(id, intent)).map(|(id, _)| id).collect();
+    if leaving != summed {
+        demand = compute_demand(&mut tx, &to_ids(&leaving)).await?;
+    }
+    let decision = decide(&leaving, &demand);
+    if decision.is_ok() && write {
+        begin(&mut tx, &to_ids(ids), lost).await?;
+        tx.commit().await?;
+    }
+    Ok(decision)
+}
+
+fn to_ids(ids: &[FileserverId]) -> Ids {
+    Ids(ids.iter().map(|id| id.0).collect())
+}
+
+/// Locks all fileserver rows until the transaction ends and returns their intents.
+pub(super) async fn lock(tx: &mut Tx) -> Result<Vec<(FileserverId, String)>> {
+    let sql = tx.engine().sql(
+        "/* drains::lock, sqlite */ SELECT id, intent FROM fileservers ORDER BY id",
+        "/* drains::lock, postgres */ SELECT id, intent FROM fileservers ORDER BY id FOR NO KEY UPDATE",
+    );
+    within!(tx, c => sqlx::query_as(sql).fetch_all(c).await).sql_context("locking fileservers")
+}
+
+async fn compute_demand(tx: &mut Tx, leaving: &Ids) -> Result<EvacuationTotals> {
+    let context = "computing the capacity needed for an evacuation";
+    let sql = tx.engine().sql(
+        "/* drains::compute_demand, sqlite */ SELECT count(*), COALESCE(max(wanted), 0), COALESCE(sum(missing * bytes), 0), \
+                COALESCE(sum(bytes), 0), COALESCE(max(bytes), 0) \
+           FROM (SELECT p.wanted, p.bytes, p.wanted - (SELECT count(*) FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
+                          WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts \
+                            AND f.id NOT IN (SELECT value FROM json_each($1))) AS missing \
+                   FROM repositories p \
+                  WHERE p.removed_at IS NULL \
+                    AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id IN (SELECT value FROM json_each($1)) \
+                                    AND state IN ('live', 'leaving'))) AS short \
+          WHERE missing > 0",
+        "/* drains::compute_demand, postgres */ SELECT count(*), COALESCE(max(wanted), 0), \
+                CAST(COALESCE(sum(missing * bytes), 0) AS BIGINT), CAST(COALESCE(sum(bytes), 0) AS BIGINT), COALESCE(max(bytes), 0) \
+           FROM (SELECT p.wanted, p.bytes, p.wanted - (SELECT count(*) FROM replicas o JOIN fileservers f ON f.id = o.fileserver_id \
+                          WHERE o.repository_id = p.id AND o.state = 'live' AND f.counts AND f.id <> ALL($1)) AS missing \
+                   FROM repositories p \
+                  WHERE p.removed_at IS NULL \
+                    AND p.id IN (SELECT repository_id FROM replicas WHERE fileserver_id = ANY($1) \
+                                    AND state IN ('live', 'leaving'))) AS short \
+          WHERE missing > 0",
+    );
+    let (repositories, max_replication_factor, bytes, unique_bytes, largest_bytes) =
+        within!(&mut *tx, c => sqlx::query_as::<_, (i64, i64, i64, i64, i64)>(sql).bind(leaving).fetch_one(c).await)
+            .sql_context(context)?;
+    let sql = tx.engine().sql(
+        "/* drains::bytes_by_fileserver, sqlite */ SELECT r.fileserver_id, COALESCE(sum(r.bytes), 0) FROM replicas r \
+          WHERE r.fileserver_id IN (SELECT value FROM json_each($1)) AND r.state IN ('live', 'leaving') GROUP BY r.fileserver_id",
+        "/* drains::bytes_by_fileserver, postgres */ SELECT r.fileserver_id, CAST(COALESCE(sum(r.bytes), 0) AS BIGINT) FROM replicas r \
+          WHERE r.fileserver_id = ANY($1) AND r.state IN ('live', 'leaving') GROUP BY r.fileserver_id",
+    );
+    let bytes_by_fileserver = within!(tx, c => sqlx::query_as(sql).bind(leaving).fetch_all(c).await).sql_context(context)?;
+    Ok(EvacuationTotals { repositories, max_replication_factor, bytes, unique_bytes, largest_bytes, bytes_by_fileserver })
+}
+
+async fn begin(tx: &mut Tx, ids: &Ids, lost: bool) -> Result<()> {
+    let sql = tx.engine().sql(
+        "/* drains::begin, sqlite */ UPDATE fileservers SET intent = 'evacuate', counts = FALSE, \
+           lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END, \
+           drain_since = (SELECT now FROM clock), drain_moved_at = (SELECT now FROM clock), \
+           drain_replicas = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id), \
+           drain_left = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id) \
+          WHERE id IN (SELECT value FROM json_each($1))",
+        "/* drains::begin, postgres */ UPDATE fileservers SET intent = 'evacuate', counts = FALSE, \
+           lost_at = CASE WHEN $2 THEN (SELECT now FROM clock) ELSE lost_at END, \
+           drain_since = (SELECT now FROM clock), drain_moved_at = (SELECT now FROM clock), \
+           drain_replicas = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id), \
+           drain_left = (SELECT count(*) FROM replicas r WHERE r.fileserver_id = fileservers.id) \
+          WHERE id = ANY($1)",
+    );
+    within!(tx, c => sqlx::query(sql).bind(ids).bind(lost).execute(c).await.map(drop))
+        .sql_context("starting an evacuation")
+}
+
+/// Returns all evacuations in progress.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn all(db: &Database) -> Result<Vec<Drain>> {
+    // CROSS JOIN makes SQLite start from the few attempts instead of the fileserver's many
+    // replicas.
+    on!(db, p => sqlx::query_as(
+        "/* drains::all */ SELECT f.id, f.name, f.health, f.drain_since AS since, COALESCE(f.drain_replicas, 0) AS replicas, \
+                COALESCE(f.drain_left, 0) AS \"left\", COALESCE(f.drain_moved_at, f.drain_since) AS moved_at, f.lost_at, \
+                f.processes, f.seen_at, \
+                EXISTS (SELECT 1 FROM attempts a CROSS JOIN replicas r \
+                         WHERE a.state = 'running' AND r.repository_id = a.repository_id AND r.fileserver_id = f.id) AS working \
+           FROM fileservers f WHERE f.intent = 'evacuate' AND f.drain_since IS NOT NULL ORDER BY f.name",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading evacuations")
+}
+
+/// Updates each evacuation's remaining replica count and the time it last changed. Also sets the
+/// start time of evacuations begun by another version. Returns the number of rows changed.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_progress(db: &Database) -> Result<u64> {
+    if !on!(db, p => sqlx::query_scalar::<_, bool>(
+        "/* drains::any */ SELECT EXISTS (SELECT 1 FROM fileservers WHERE intent = 'evacuate')",
+    )
+    .fetch_one(p).await)
+    .sql_context("checking for evacuations")?
+    {
+        return Ok(0);
+    }
+    on_writer!(db, p => sqlx::query(
+        "/* drains::record_progress */ UPDATE fileservers SET drain_left = c.held, drain_moved_at = (SELECT now FROM clock), \
+           drain_since = COALESCE(drain_since, (SELECT now FROM clock)), drain_replicas = COALESCE(drain_replicas, c.held) \
+          FROM (SELECT f.id, CASE WHEN k.value > $1 THEN k.value \
+                                  ELSE (SELECT count(*) FROM replicas r WHERE r.fileserver_id = f.id) END AS held \
+                  FROM fileservers f LEFT JOIN counters k ON k.name = 'replicas@' || CAST(f.id AS TEXT) \
+                 WHERE f.intent = 'evacuate') AS c \
+         WHERE fileservers.id = c.id AND fileservers.drain_left IS DISTINCT FROM c.held",
+    )
+    .bind(EXACT_COUNT_LIMIT).execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("recording evacuation progress")
+}
+
+/// Returns the number and total size in bytes of a fileserver's replicas.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn replica_usage(db: &Database, id: FileserverId) -> Result<(i64, i64)> {
+    on!(db, p => sqlx::query_as(
+        "/* drains::holds */ SELECT count(*), CAST(COALESCE(sum(bytes), 0) AS BIGINT) FROM replicas WHERE fileserver_id = $1",
+    )
+    .bind(id).fetch_one(p).await)
+    .sql_context("counting a fileserver's replicas")
+}
+
+/// Returns a fileserver's replica counter if it exceeds the threshold for exact counting.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn approximate_replica_count(db: &Database, id: FileserverId) -> Result<Option<i64>> {
+    on!(db, p => sqlx::query_scalar("/* drains::approximate_replica_count */ SELECT value FROM counters WHERE name = $1 AND value > $2")
+        .bind(format!("replicas@{id}")).bind(EXACT_COUNT_LIMIT).fetch_optional(p).await)
+    .sql_context("reading a fileserver's replica counter")
+}
+
+/// Returns the next batch of repositories on a fileserver, ordered by ID.
+async fn repositories_page(db: &Database, id: FileserverId, after: RepositoryId) -> Result<Vec<RepositoryId>> {
+    on!(db, p => sqlx::query_scalar(
+        "/* drains::repositories_page */ SELECT repository_id FROM replicas WHERE fileserver_id = $1 AND repository_id > $2 \
+          ORDER BY repository_id LIMIT $3",
+    )
+    .bind(id).bind(after).bind(BATCH_SIZE).fetch_all(p).await)
+    .sql_context("listing a fileserver's repositories")
+}
+
+/// Counts a fileserver's replicas of removed repositories. They are purged when the retention
+/// period ends.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn count_removed(db: &Database, id: FileserverId) -> Result<i64> {
+    // The first condition matches a small partial index.
+    on!(db, p => sqlx::query_scalar(
+        "/* drains::count_removed */ SELECT count(*) FROM replicas r JOIN repositories p ON p.id = r.repository_id \
+          WHERE r.state IN ('leaving', 'removing') AND r.fileserver_id = $1 AND r.state = 'removing' \
+            AND p.removed_at IS NOT NULL",
+    )
+    .bind(id).fetch_one(p).await)
+    .sql_context("counting replicas of removed repositories")
+}
+
+/// Confirms that a fileserver returned with an empty storage root. Marks its replicas as corrupt in
+/// batches and only then adopts the new root, so that none is read or counted before it is rebuilt.
+/// Safe to repeat after an interruption. Returns the number of replicas marked.
+///
+/// # Errors
+/// Fails if the storage root has not changed, or on a database error.
+pub async fn accept_empty(db: &Database, id: FileserverId) -> Result<u64> {
+    let empty: Option<Option<Millis>> = on!(db, p => sqlx::query_scalar(
+        "/* drains::empty_since */ SELECT empty_since FROM fileservers WHERE id = $1",
+    )
+    .bind(id).fetch_optional(p).await)
+    .sql_context("checking a fileserver's storage root")?;
+    if empty.flatten().is_none() {
+        return Err(DatabaseError::Rejected("its storage root has not changed".to_owned()));
+    }
+    let (mut marked, mut after) = (0, RepositoryId(0));
+    loop {
+        let ids = repositories_page(db, id, after).await?;
+        let Some(last) = ids.last().copied() else { break };
+        let page = Ids(ids.iter().map(|id| id.0).collect());
+        marked += retrying!(try_invalidate(db, id, &page).await)?;
+        after = last;
+    }
+    on_writer!(db, p => sqlx::query(
+        "/* drains::accept_root */ UPDATE fileservers SET root_id = seen_root_id, empty_since = NULL, compared_start_id = NULL \
+          WHERE id = $1 AND empty_since IS NOT NULL AND seen_root_id IS NOT NULL",
+    )
+    .bind(id).execute(p).await.map(drop))
+    .sql_context("accepting a fileserver's new storage root")?;
+    Ok(marked)
+}
+
+/// Also marks replicas of removed repositories, which can no longer be used for an undelete.
+async fn try_invalidate(db: &Database, id: FileserverId, page: &Ids) -> Result<u64> {
+    let mut tx = Tx::begin(db).await?;
+    repositories::lock_all(&mut tx, page).await?;
+    let sql = tx.engine().sql(
+        "/* drains::mark, sqlite */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
+           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
+          WHERE fileserver_id = $1 AND repository_id IN (SELECT value FROM json_each($2)) AND state <> 'creating'",
+        "/* drains::mark, postgres */ UPDATE replicas SET checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
+           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)) \
+          WHERE fileserver_id = $1 AND repository_id = ANY($2) AND state <> 'creating'",
+    );
+    let marked =
+        within!(&mut tx, c => sqlx::query(sql).bind(id).bind(page).execute(c).await.map(|result| result.rows_affected()))
+            .sql_context("invalidating a fileserver's replicas")?;
+    tx.commit().await?;
+    Ok(marked)
+}
+
+/// A finding that blocks an evacuation because its repair cannot start or keeps failing.
+#[derive(Debug, Clone, PartialEq)]
+pub struct DrainBlocker {
+    /// Repository name.
+    pub repository: String,
+    /// Goal name.
+    pub goal: String,
+    /// The finding's state.
+    pub state: String,
+    /// Why the finding is deferred.
+    pub deferral: Option<Deferral>,
+    /// The last failure message if attempts are failing; empty if it has been pruned.
+    pub failure: Option<String>,
+}
+
+type DrainBlockerRow = (String, String, String, Option<Json<Deferral>>, Option<String>);
+
+/// Returns deferred or failing findings for the repositories on a fileserver. Findings that need an
+/// operator come first.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn blockers(db: &Database, id: FileserverId, limit: i64) -> Result<Vec<DrainBlocker>> {
+    let rows: Vec<DrainBlockerRow> = on!(db, p => sqlx::query_as(
+        "/* drains::blockers */ SELECT p.name, f.goal, f.state, f.deferral, \
+                CASE WHEN f.tries > 0 AND f.repaired_at IS NULL THEN \
+                  COALESCE((SELECT h.message FROM attempt_history h WHERE h.finding_id = f.id AND h.outcome = 'failed' \
+                             ORDER BY h.id DESC LIMIT 1), '') END AS failure \
+           FROM findings f JOIN repositories p ON p.id = f.repository_id \
+          WHERE f.repair IS NOT NULL \
+            AND (f.state IN ('stuck', 'held') OR f.deferral IS NOT NULL OR f.tries > 0 AND f.repaired_at IS NULL) \
+            AND EXISTS (SELECT 1 FROM replicas r WHERE r.repository_id = f.repository_id AND r.fileserver_id = $1) \
+          ORDER BY CASE WHEN f.state = 'stuck' THEN 0 WHEN f.state = 'held' THEN 1 WHEN f.tries > 0 THEN 2 ELSE 3 END, \
+                   f.id LIMIT $2",
+    )
+    .bind(id).bind(limit).fetch_all(p).await)
+    .sql_context("reading evacuation blockers")?;
+    let to_blocker = |(repository, goal, state, deferral, failure): DrainBlockerRow| {
+        let deferral = deferral.map(|json| json.0);
+        DrainBlocker { repository, goal, state, deferral, failure }
+    };
+    Ok(rows.into_iter().map(to_blocker).collect())
+}

@@ -1,0 +1,48 @@
+//! In-flight bytes per fileserver, derived on demand from attempts and replicas.
+//!
+//! There is no counter that could drift: the `fileserver_flows` view sums current rows using small
+//! indexes.
+use super::{Database, SqlContext, Result, on};
+use trued_model::id::FileserverId;
+
+/// Data moving to and from one fileserver.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, sqlx::FromRow)]
+pub struct FileserverFlow {
+    /// Fileserver ID.
+    pub fileserver_id: FileserverId,
+    /// Bytes of replicas that live attempts are creating there.
+    pub arriving: i64,
+    /// Bytes of completed replicas that its last status report does not include yet.
+    pub landed: i64,
+    /// Bytes of replicas that no longer count or that live attempts are moving away.
+    pub leaving: i64,
+}
+
+/// Returns the flows of all fileservers, at most a few hundred rows.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn all(db: &Database) -> Result<Vec<FileserverFlow>> {
+    on!(db, p => sqlx::query_as(
+        "/* flows::all */ SELECT fileserver_id, arriving, landed, leaving \
+           FROM fileserver_flows ORDER BY fileserver_id",
+    )
+    .fetch_all(p).await)
+    .sql_context("summing in-flight bytes")
+}
+
+/// Returns only the `landed` bytes of each fileserver. Cheaper than [`all`].
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn unreported_bytes(db: &Database) -> Result<Vec<(FileserverId, i64)>> {
+    on!(db, p => sqlx::query_as(
+        "/* flows::unreported_bytes */ SELECT g.id, CAST(COALESCE((SELECT sum(h.bytes) FROM attempt_history h \
+                 WHERE h.destination_id = g.id AND h.finished_at > g.seen_at - 3000 \
+                   AND h.finished_at > (SELECT now FROM clock) - 120000 \
+                   AND h.outcome = 'succeeded' AND h.step IN ('replicate', 'move')), 0) AS BIGINT) AS landed \
+           FROM fileservers g ORDER BY g.id",
+    )
+    .fetch_all(p).await)
+    .sql_context("summing recently replicated bytes")
+}

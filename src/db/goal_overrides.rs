@@ -1,0 +1,86 @@
+//! Runtime overrides of goal settings. Values are opaque to this module.
+use super::audit::PendingAuditEntry;
+use super::transaction::{Tx, within};
+use super::values::Strings;
+use super::{Database, SqlContext, Result, on};
+use trued_model::Millis;
+
+/// One override of a value in a goal's file.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
+pub struct GoalOverride {
+    /// Goal name.
+    pub goal: String,
+    /// `mode`, `schedule`, `brake` or `param.<name>`.
+    pub name: String,
+    /// The value, in the file's syntax.
+    pub value: String,
+    /// The operator who set it.
+    pub actor: String,
+    /// The reason given.
+    pub reason: String,
+    /// When it was set.
+    pub at: Millis,
+}
+
+/// Returns all overrides, ordered by goal and name. The table is small.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn all(db: &Database) -> Result<Vec<GoalOverride>> {
+    on!(db, p => sqlx::query_as(
+        "/* goal_overrides::all */ SELECT goal, name, value, who, reason, at FROM goal_settings \
+          ORDER BY goal, name LIMIT 10000",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading goal overrides")
+}
+
+/// Creates or replaces an override.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn put(db: &Database, goal: &str, name: &str, value: &str, actor: &str, reason: &str) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    within!(&mut tx, c => sqlx::query(
+        "/* goal_overrides::put */ INSERT INTO goal_settings (goal, name, value, who, reason, at) \
+         SELECT $1, $2, $3, $4, $5, now FROM clock WHERE true ON CONFLICT (goal, name) DO UPDATE \
+            SET value = excluded.value, who = excluded.who, reason = excluded.reason, at = excluded.at",
+    )
+    .bind(goal).bind(name).bind(value).bind(actor).bind(reason).execute(c).await.map(drop))
+    .sql_context("setting a goal override")?;
+    tx.commit().await
+}
+
+/// Removes an override. Returns whether it existed.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn remove(db: &Database, goal: &str, name: &str) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let deleted = within!(&mut tx, c => sqlx::query(
+        "/* goal_overrides::remove */ DELETE FROM goal_settings WHERE goal = $1 AND name = $2",
+    )
+    .bind(goal).bind(name).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("removing a goal override")?;
+    tx.commit().await?;
+    Ok(deleted > 0)
+}
+
+/// Deletes the overrides of these goals, so that a new goal with the same name does not inherit
+/// them.
+pub(super) async fn delete_for_goals(tx: &mut Tx, goals: &Strings) -> Result<()> {
+    let sql = tx.engine().sql(
+        "/* goal_overrides::delete_for_goals, sqlite */ DELETE FROM goal_settings \
+          WHERE goal IN (SELECT value FROM json_each($1)) RETURNING goal, name, value",
+        "/* goal_overrides::delete_for_goals, postgres */ DELETE FROM goal_settings \
+          WHERE goal = ANY($1) RETURNING goal, name, value",
+    );
+    let deleted: Vec<(String, String, String)> =
+        within!(&mut *tx, c => sqlx::query_as(sql).bind(goals).fetch_all(c).await)
+            .sql_context("deleting overrides of removed goals")?;
+    for (goal, name, value) in deleted {
+        let detail = serde_json::json!({ "name": name, "was": value, "is": null });
+        PendingAuditEntry::for_removed_goal("goal.unset", &goal, detail).insert(tx).await?;
+    }
+    Ok(())
+}

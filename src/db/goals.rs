@@ -1,0 +1,263 @@
+//! Stored state of goals and their evaluations.
+use super::rows::{self, GoalStateRow};
+use super::transaction::{Tx, retrying, within};
+use super::values::Strings;
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer, pauses, goal_overrides};
+use trued_model::Millis;
+use trued_model::goal::GoalStatus;
+use trued_model::id::EvaluationId;
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+/// Returns the latest status of each goal, ordered by name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn states(db: &Database) -> Result<Vec<GoalStatus>> {
+    let rows: Vec<GoalStateRow> = on!(db, p => sqlx::query_as(
+        "/* goals::states */ SELECT goal, state, findings, at_least, evaluated_at, finished_at, took_ms, error, \
+                failures, file_error, digest, ended, gave_way, gave_way_at FROM goal_states ORDER BY goal",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading goal states")?;
+    rows::convert_all(rows)
+}
+
+/// Registers the complete set of goals, with their definition digests and load errors. The state of
+/// a new goal is unknown, as is that of a goal with no runnable version, whatever its state before
+/// a restart.
+///
+/// Deletes all other goals, closes their findings, and removes their overrides, pauses and mutes
+/// with audit entries. Unchanged rows are not written.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn register(db: &Database, goals: &[GoalRegistration]) -> Result<()> {
+    let known = states(db).await?.into_iter().map(|state| state.goal);
+    let removed: Vec<_> = known.filter(|name| goals.iter().all(|goal| goal.goal != *name)).collect();
+    register_partial(db, goals, &removed).await
+}
+
+/// Like [`register`], for when other processes may have additional goal files. Deletes only the
+/// goals in `removed`; any other goal may have just been added elsewhere.
+///
+/// # Errors
+/// See [`register`].
+pub async fn register_partial(db: &Database, goals: &[GoalRegistration], removed: &[String]) -> Result<()> {
+    retrying!(try_register(db, goals, removed).await)
+}
+
+async fn try_register(db: &Database, goals: &[GoalRegistration], removed: &[String]) -> Result<()> {
+    let context = "registering goals";
+    let removed = Strings(removed.to_vec());
+    let mut tx = Tx::begin(db).await?;
+    for goal in goals {
+        within!(&mut tx, c => sqlx::query(
+            "/* goals::register */ INSERT INTO goal_states (goal, state, digest, file_error, gave_way, gave_way_at, text) \
+             SELECT $1, 'unknown', $2, $3, $4, CASE WHEN CAST($4 AS TEXT) IS NULL THEN NULL ELSE now END, $5 \
+               FROM clock WHERE true \
+             ON CONFLICT (goal) DO UPDATE SET digest = excluded.digest, file_error = excluded.file_error, \
+                gave_way = excluded.gave_way, text = COALESCE(excluded.text, goal_states.text), \
+                gave_way_at = CASE WHEN goal_states.gave_way IS DISTINCT FROM excluded.gave_way \
+                                   THEN excluded.gave_way_at ELSE goal_states.gave_way_at END, \
+                state = CASE WHEN excluded.digest IS NULL THEN 'unknown' ELSE goal_states.state END, \
+                error = CASE WHEN excluded.digest IS NULL THEN excluded.file_error ELSE goal_states.error END \
+              WHERE goal_states.digest IS DISTINCT FROM excluded.digest \
+                 OR goal_states.file_error IS DISTINCT FROM excluded.file_error \
+                 OR goal_states.gave_way IS DISTINCT FROM excluded.gave_way \
+                 OR (excluded.digest IS NULL AND goal_states.state <> 'unknown') \
+                 OR (goal_states.text IS NULL AND excluded.text IS NOT NULL)",
+        )
+        .bind(&goal.goal).bind(&goal.digest).bind(&goal.file_error).bind(&goal.rolled_back_digest).bind(goal.definition.as_deref())
+        .execute(c).await.map(drop))
+        .sql_context(context)?;
+    }
+    for sql in removal_statements(tx.engine()) {
+        within!(&mut tx, c => sqlx::query(sql).bind(&removed).execute(c).await.map(drop)).sql_context(context)?;
+    }
+    Box::pin(goal_overrides::delete_for_goals(&mut tx, &removed)).await?;
+    Box::pin(pauses::delete_for_goals(&mut tx, &removed)).await?;
+    tx.commit().await
+}
+
+/// Returns the last active definition of each of `goals`, and of every goal whose edit was rolled
+/// back.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn definitions(db: &Database, goals: Vec<String>) -> Result<BTreeMap<String, String>> {
+    let sql = db.engine().sql(
+        "/* goals::definitions, sqlite */ SELECT goal, text FROM goal_states WHERE text IS NOT NULL \
+            AND (gave_way IS NOT NULL OR goal IN (SELECT value FROM json_each($1)))",
+        "/* goals::definitions, postgres */ SELECT goal, text FROM goal_states WHERE text IS NOT NULL \
+            AND (gave_way IS NOT NULL OR goal = ANY($1))",
+    );
+    let goals = Strings(goals);
+    let rows: Vec<(String, String)> = on!(db, p => sqlx::query_as(sql).bind(&goals).fetch_all(p).await)
+        .sql_context("reading stored goal definitions")?;
+    Ok(rows.into_iter().collect())
+}
+
+/// Returns the number of subjects that the goal's last completed evaluation examined, if it
+/// reported one.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn population(db: &Database, goal: &str) -> Result<Option<i64>> {
+    let found: Option<Option<i64>> = on!(db, p => sqlx::query_scalar(
+        "/* goals::population */ SELECT population FROM goal_states WHERE goal = $1",
+    )
+    .bind(goal).fetch_optional(p).await)
+    .sql_context("reading a goal's population")?;
+    Ok(found.flatten())
+}
+
+/// Stores the number of subjects that a completed evaluation examined. `None` clears it, so that a
+/// legitimately empty population is accepted. An unchanged value is not written.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_population(db: &Database, goal: &str, population: Option<i64>) -> Result<()> {
+    on_writer!(db, p => sqlx::query(
+        "/* goals::record_population */ UPDATE goal_states SET population = $2 \
+          WHERE goal = $1 AND population IS DISTINCT FROM CAST($2 AS BIGINT)",
+    )
+    .bind(goal).bind(population).execute(p).await.map(drop))
+    .sql_context("recording a goal's population")
+}
+
+/// Statements that close the findings of a set of goals and delete the goals and their circuit
+/// breakers. They record the removal time for [`lock`].
+const fn removal_statements(engine: super::Engine) -> [&'static str; 6] {
+    [
+        engine.sql(
+            "/* goals::note_removal, sqlite */ INSERT INTO counters (name, value) \
+             SELECT 'goals_removed_at', now FROM clock WHERE EXISTS \
+               (SELECT 1 FROM goal_states WHERE goal IN (SELECT value FROM json_each($1))) \
+             ON CONFLICT (name) DO UPDATE SET value = excluded.value",
+            "/* goals::note_removal, postgres */ INSERT INTO counters (name, value) \
+             SELECT 'goals_removed_at', now FROM clock WHERE EXISTS \
+               (SELECT 1 FROM goal_states WHERE goal = ANY($1)) \
+             ON CONFLICT (name) DO UPDATE SET value = excluded.value",
+        ),
+        engine.sql(
+            "/* goals::close, sqlite */ INSERT INTO finding_history (id, goal, subject, repository_id, \
+                    fileserver_id, repair, priority, reason, evidence, opened_at, closed_at, tries, ineffective) \
+             SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason, evidence, opened_at, \
+                    (SELECT now FROM clock), tries, ineffective \
+               FROM findings WHERE goal IN (SELECT value FROM json_each($1))",
+            "/* goals::close, postgres */ INSERT INTO finding_history (id, goal, subject, repository_id, \
+                    fileserver_id, repair, priority, reason, evidence, opened_at, closed_at, tries, ineffective) \
+             SELECT id, goal, subject, repository_id, fileserver_id, repair, priority, reason, evidence, opened_at, \
+                    (SELECT now FROM clock), tries, ineffective \
+               FROM findings WHERE goal = ANY($1)",
+        ),
+        engine.sql(
+            "/* goals::close_live, sqlite */ DELETE FROM findings \
+              WHERE goal IN (SELECT value FROM json_each($1))",
+            "/* goals::close_live, postgres */ DELETE FROM findings WHERE goal = ANY($1)",
+        ),
+        engine.sql(
+            "/* goals::forget, sqlite */ DELETE FROM goal_states \
+              WHERE goal IN (SELECT value FROM json_each($1))",
+            "/* goals::forget, postgres */ DELETE FROM goal_states WHERE goal = ANY($1)",
+        ),
+        engine.sql(
+            "/* goals::audit_brakes, sqlite */ INSERT INTO audit (at, who, what, subject, reason, detail) \
+             SELECT now, 'trued', 'brake.clear', name, 'the goal went with its file', '{}' FROM brakes, clock \
+              WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+                AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
+            "/* goals::audit_brakes, postgres */ INSERT INTO audit (at, who, what, subject, reason, detail) \
+             SELECT now, 'trued', 'brake.clear', name, 'the goal went with its file', '{}' FROM brakes, clock \
+              WHERE holds AND (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+                AND substr(name, strpos(name, ':') + 1) = ANY($1)",
+        ),
+        engine.sql(
+            "/* goals::forget_brakes, sqlite */ DELETE FROM brakes \
+              WHERE (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+                AND substr(name, instr(name, ':') + 1) IN (SELECT value FROM json_each($1))",
+            "/* goals::forget_brakes, postgres */ DELETE FROM brakes \
+              WHERE (name LIKE 'goal:%' OR name LIKE 'removals:%') \
+                AND substr(name, strpos(name, ':') + 1) = ANY($1)",
+        ),
+    ]
+}
+
+/// A goal as loaded from its file.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct GoalRegistration {
+    /// Goal name.
+    pub goal: String,
+    /// Digest of the active definition, or `None` if no valid version was ever loaded.
+    pub digest: Option<String>,
+    /// The active definition. `None` keeps the stored one.
+    pub definition: Option<Arc<str>>,
+    /// Why the file on disk is not the active version.
+    pub file_error: Option<String>,
+    /// Digest of the definition on disk, if it never completed an evaluation and the previous
+    /// version runs instead.
+    pub rolled_back_digest: Option<String>,
+}
+
+/// Locks a goal's row to record an evaluation that started at `began_at`, creating the row if the
+/// goal was never registered. Returns the start time of the last completed evaluation, the database
+/// time and the number of completed evaluations.
+///
+/// # Errors
+/// Fails if the goal was removed after `began_at`, since a recreated row would never be deleted.
+/// Also fails on a database error.
+pub(super) async fn lock(tx: &mut Tx, goal: &str, began_at: Millis) -> Result<(Option<Millis>, Millis, i64)> {
+    let context = "locking a goal";
+    let existing = within!(&mut *tx, c => sqlx::query_as(
+        "/* goals::lock */ UPDATE goal_states SET goal = goal WHERE goal = $1 \
+         RETURNING finished_at, (SELECT now FROM clock), finished",
+    )
+    .bind(goal).fetch_optional(c).await)
+    .sql_context(context)?;
+    if let Some(existing) = existing {
+        return Ok(existing);
+    }
+    // A separate statement, so that it sees a removal that the previous one waited for.
+    let created = within!(tx, c => sqlx::query_as(
+        "/* goals::make */ INSERT INTO goal_states (goal, state) SELECT $1, 'unknown' FROM clock \
+          WHERE NOT EXISTS (SELECT 1 FROM counters WHERE name = 'goals_removed_at' AND value >= $2) \
+         ON CONFLICT (goal) DO UPDATE SET goal = excluded.goal \
+         RETURNING finished_at, (SELECT now FROM clock), finished",
+    )
+    .bind(goal).bind(began_at).fetch_optional(c).await)
+    .sql_context(context)?;
+    created.ok_or_else(|| DatabaseError::Rejected(format!("goal {goal} was removed during its evaluation")))
+}
+
+/// Records a failed evaluation and sets the goal's state to unknown. Findings are unchanged.
+///
+/// # Errors
+/// Fails if the goal was removed meanwhile, or on a database error.
+pub async fn record_failure(
+    db: &Database,
+    goal: &str,
+    began_at: Millis,
+    took_ms: Millis,
+    error: &str,
+) -> Result<EvaluationId> {
+    let context = "recording a failed evaluation";
+    let mut tx = Tx::begin(db).await?;
+    lock(&mut tx, goal, began_at).await?;
+    within!(&mut tx, c => sqlx::query(
+        "/* goals::record_failure */ UPDATE goal_states SET state = 'unknown', evaluated_at = $2, took_ms = $3, \
+            error = $4, failures = failures + 1 WHERE goal = $1",
+    )
+    .bind(goal).bind(began_at).bind(took_ms).bind(error)
+    .execute(c).await.map(drop))
+    .sql_context(context)?;
+    let id = within!(&mut tx, c => sqlx::query_scalar(
+        "/* goals::failed_evaluation */ INSERT INTO evaluations \
+           (goal, began_at, took_ms, findings, opened, closed, changed, error) \
+         VALUES ($1, $2, $3, 0, 0, 0, 0, $4) RETURNING id",
+    )
+    .bind(goal).bind(began_at).bind(took_ms).bind(error)
+    .fetch_one(c).await)
+    .sql_context(context)?;
+    tx.commit().await?;
+    Ok(id)
+}

@@ -1,0 +1,154 @@
+//! Prunes history by age: oldest first, by index, in bounded transactions.
+use super::{Database, SqlContext, Result, on, on_writer};
+use trued_model::Millis;
+
+/// Tables that grow over time.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum HistoryTable {
+    /// Closed findings.
+    Findings,
+    /// Finished attempts.
+    Attempts,
+    /// Evaluations.
+    Evaluations,
+    /// Closed pushes.
+    Pushes,
+    /// The audit log.
+    Audit,
+    /// Reports from observers that have stopped reporting.
+    Observations,
+}
+
+impl HistoryTable {
+    /// All variants.
+    pub const ALL: [Self; 6] =
+        [Self::Findings, Self::Attempts, Self::Evaluations, Self::Pushes, Self::Audit, Self::Observations];
+
+    /// Returns a human-readable name.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Findings => "closed findings",
+            Self::Attempts => "finished attempts",
+            Self::Evaluations => "evaluations",
+            Self::Pushes => "closed pushes",
+            Self::Audit => "audit log entries",
+            Self::Observations => "observations",
+        }
+    }
+}
+
+/// Deletes up to `limit` of the oldest rows before `before` and returns their number. Age is
+/// measured from the end time, from the start time for evaluations, or else from the write time.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn prune(db: &Database, history: HistoryTable, before: Millis, limit: i64) -> Result<u64> {
+    let sql = match history {
+        HistoryTable::Findings => {
+            "/* history::findings */ DELETE FROM finding_history WHERE id IN \
+             (SELECT id FROM finding_history WHERE closed_at < $1 ORDER BY closed_at LIMIT $2)"
+        }
+        // A stuck finding keeps its attempt history until an operator resolves it.
+        HistoryTable::Attempts => {
+            "/* history::attempts */ DELETE FROM attempt_history WHERE id IN \
+             (SELECT h.id FROM attempt_history h WHERE h.finished_at < $1 \
+                 AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = h.finding_id AND f.state = 'stuck') \
+               ORDER BY h.finished_at LIMIT $2)"
+        }
+        HistoryTable::Evaluations => {
+            "/* history::evaluations */ DELETE FROM evaluations WHERE id IN \
+             (SELECT id FROM evaluations WHERE began_at < $1 ORDER BY began_at LIMIT $2)"
+        }
+        // A pending adoption is checked against later pushes, however long its fileserver is
+        // offline.
+        HistoryTable::Pushes => {
+            "/* history::pushes */ DELETE FROM pushes WHERE id IN \
+             (SELECT u.id FROM pushes u WHERE u.closed_at < $1 \
+                 AND NOT EXISTS (SELECT 1 FROM adoptions a WHERE a.repository_id = u.repository_id) \
+               ORDER BY u.closed_at LIMIT $2)"
+        }
+        // IDs are in time order, so only the first rows need to be examined.
+        HistoryTable::Audit => {
+            "/* history::audit */ DELETE FROM audit WHERE at < $1 AND id IN \
+             (SELECT id FROM audit ORDER BY id LIMIT $2)"
+        }
+        // The table is small: one row per observer and fileserver.
+        HistoryTable::Observations => {
+            "/* history::observations */ DELETE FROM observations WHERE (observer, fileserver_id) IN \
+             (SELECT observer, fileserver_id FROM observations WHERE at < $1 LIMIT $2)"
+        }
+    };
+    on_writer!(db, p => sqlx::query(sql).bind(before).bind(limit)
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("pruning history")
+}
+
+/// Routine history with a shorter retention period. In a large fleet, nearly all rows come from
+/// verification and maintenance.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RoutineHistory {
+    /// Successful attempts whose finding is closed.
+    Attempts,
+    /// Findings that closed without a failed or ineffective attempt.
+    Findings,
+}
+
+impl RoutineHistory {
+    /// All variants.
+    pub const ALL: [Self; 2] = [Self::Attempts, Self::Findings];
+
+    /// Returns a human-readable name.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::Attempts => "routine verification and maintenance attempts",
+            Self::Findings => "closed verification and maintenance findings",
+        }
+    }
+}
+
+/// Examines the next `limit` rows that ended in `from..before` and deletes the routine ones.
+/// Returns the number deleted and the timestamp to resume from. The cursor avoids rescanning the
+/// other rows, which are retained for months.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn prune_routine(
+    db: &Database,
+    routine: RoutineHistory,
+    from: Millis,
+    before: Millis,
+    limit: i64,
+) -> Result<(u64, Millis)> {
+    let (batch_end_sql, sql) = match routine {
+        RoutineHistory::Attempts => (
+            "/* history::slice_of_attempts */ SELECT finished_at FROM attempt_history \
+              WHERE finished_at >= $1 AND finished_at < $2 ORDER BY finished_at LIMIT 1 OFFSET $3",
+            "/* history::routine_attempts */ DELETE FROM attempt_history WHERE id IN \
+             (SELECT h.id FROM attempt_history h WHERE h.finished_at >= $1 AND h.finished_at < $2 \
+                 AND h.outcome = 'succeeded' AND h.step IN ('verify', 'scrub', 'repack') \
+                 AND NOT EXISTS (SELECT 1 FROM findings f WHERE f.id = h.finding_id) \
+               ORDER BY h.finished_at LIMIT $3)",
+        ),
+        RoutineHistory::Findings => (
+            "/* history::slice_of_findings */ SELECT closed_at FROM finding_history \
+              WHERE closed_at >= $1 AND closed_at < $2 ORDER BY closed_at LIMIT 1 OFFSET $3",
+            "/* history::routine_findings */ DELETE FROM finding_history WHERE id IN \
+             (SELECT h.id FROM finding_history h WHERE h.closed_at >= $1 AND h.closed_at < $2 \
+                 AND h.repair IN ('verify', 'scrub', 'repack') AND h.tries = 0 AND h.ineffective = 0 \
+               ORDER BY h.closed_at LIMIT $3)",
+        ),
+    };
+    let last: Option<Millis> = on!(db, p => sqlx::query_scalar(batch_end_sql)
+        .bind(from).bind(before).bind(limit - 1).fetch_optional(p).await)
+    .sql_context("finding the end of a history batch")?;
+    let next = last.map_or(before, |last| last + 1);
+    let removed = on_writer!(db, p => sqlx::query(sql).bind(from).bind(next).bind(limit)
+        .execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("pruning history")?;
+    // An evaluation can close thousands of findings at one timestamp, so a full batch may have left
+    // some behind.
+    let is_full = removed >= limit.unsigned_abs();
+    Ok((removed, if is_full { next - 1 } else { next }))
+}

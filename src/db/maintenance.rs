@@ -1,0 +1,188 @@
+//! Records maintenance results for replicas: object corruption, pack statistics and the source of
+//! an unfinished copy.
+//!
+//! Corruption applies at every version, so it is recorded regardless of concurrent pushes. A
+//! corrupt replica gets no checksum (see [`record`](super::replicas::record)) until it is rebuilt.
+
+use super::replicas::{PackStats, WriteOutcome, lock_and_check};
+use super::transaction::{Tx, retrying, within};
+use super::{Database, SqlContext, Result};
+use trued_model::id::{FileserverId, RepositoryId};
+
+/// Records that a scrub found no corruption.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_scrub(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+) -> Result<WriteOutcome> {
+    let sql = "/* maintenance::record_scrub */ UPDATE replicas SET scrubbed_at = (SELECT now FROM clock) \
+         WHERE repository_id = $1 AND fileserver_id = $2 AND state <> 'creating'";
+    retrying!(update_replica(db, repository, fileserver, epoch, sql).await)
+}
+
+/// Clears the corruption of a replica that was rebuilt in place. It stays out of sync until its
+/// checksum is compared.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_rebuild(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+) -> Result<WriteOutcome> {
+    let sql = "/* maintenance::record_rebuild */ UPDATE replicas SET damage = NULL, scrubbed_at = (SELECT now FROM clock) \
+         WHERE repository_id = $1 AND fileserver_id = $2 AND damage IS NOT NULL";
+    retrying!(update_replica(db, repository, fileserver, epoch, sql).await)
+}
+
+async fn update_replica(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    sql: &'static str,
+) -> Result<WriteOutcome> {
+    let mut tx = Tx::begin(db).await?;
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
+    }
+    within!(&mut tx, c => sqlx::query(sql).bind(repository).bind(fileserver).execute(c).await.map(drop))
+        .sql_context("recording a maintenance result")?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// Marks a replica as corrupt and out of sync, clears its checksum and stores Git's error message.
+/// Clears inventory flags up to `generation`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_corruption(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    message: &str,
+    generation: i64,
+) -> Result<WriteOutcome> {
+    retrying!(try_record_corruption(db, repository, fileserver, epoch, message, generation).await)
+}
+
+async fn try_record_corruption(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    message: &str,
+    generation: i64,
+) -> Result<WriteOutcome> {
+    let context = "recording a corrupt replica";
+    let mut tx = Tx::begin(db).await?;
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
+    }
+    within!(&mut tx, c => sqlx::query(
+        "/* maintenance::record_corruption */ UPDATE replicas SET damage = $3, checksum = NULL, checksum_key = NULL, in_sync = FALSE, \
+           out_of_sync_since = COALESCE(out_of_sync_since, (SELECT now FROM clock)), \
+           verified_at = (SELECT now FROM clock), scrubbed_at = (SELECT now FROM clock) \
+          WHERE repository_id = $1 AND fileserver_id = $2 AND state <> 'creating'",
+    )
+    .bind(repository).bind(fileserver).bind(message).execute(c).await.map(drop))
+    .sql_context(context)?;
+    within!(&mut tx, c => sqlx::query(
+        "/* maintenance::answered */ DELETE FROM inventory WHERE repository_id = $1 AND fileserver_id = $2 \
+            AND found IN ('changed', 'missing') AND generation <= $3",
+    )
+    .bind(repository).bind(fileserver).bind(generation).execute(c).await.map(drop))
+    .sql_context(context)?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// Records a replica's pack statistics and size.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_pack_stats(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    record_pack_stats: &PackStats,
+    bytes: i64,
+) -> Result<WriteOutcome> {
+    retrying!(try_record_pack_stats(db, repository, fileserver, epoch, record_pack_stats, bytes).await)
+}
+
+async fn try_record_pack_stats(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    epoch: i64,
+    stats: &PackStats,
+    bytes: i64,
+) -> Result<WriteOutcome> {
+    let mut tx = Tx::begin(db).await?;
+    if let Err(rejection) = lock_and_check(&mut tx, repository, None, epoch).await? {
+        return Ok(rejection);
+    }
+    within!(&mut tx, c => sqlx::query(
+        "/* maintenance::record_pack_stats */ UPDATE replicas SET packs = $3, loose = $4, indexed = $5, bytes = $6 \
+          WHERE repository_id = $1 AND fileserver_id = $2",
+    )
+    .bind(repository).bind(fileserver).bind(stats.packs).bind(stats.loose).bind(stats.indexed).bind(bytes)
+    .execute(c).await.map(drop))
+    .sql_context("recording pack statistics")?;
+    tx.commit().await?;
+    Ok(WriteOutcome::Written)
+}
+
+/// Records the source of a replica in state `creating`.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_source(
+    db: &Database,
+    repository: RepositoryId,
+    fileserver: FileserverId,
+    source: FileserverId,
+) -> Result<()> {
+    super::on_writer!(db, p => sqlx::query(
+        "/* maintenance::record_source */ UPDATE replicas SET copied_from = $3 \
+          WHERE repository_id = $1 AND fileserver_id = $2 AND state = 'creating' \
+            AND copied_from IS DISTINCT FROM $3",
+    )
+    .bind(repository).bind(fileserver).bind(source).execute(p).await.map(drop))
+    .sql_context("recording a replica's source")
+}
+
+/// Raises the repair epoch to a value reported by an agent, so that the next claim exceeds it.
+/// Needed after a database restore.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn raise_epoch(db: &Database, repository: RepositoryId, observed_epoch: i64) -> Result<bool> {
+    super::on_writer!(db, p => sqlx::query(
+        "/* maintenance::raise_epoch */ UPDATE repositories SET repair_epoch = $2 WHERE id = $1 AND repair_epoch < $2",
+    )
+    .bind(repository).bind(observed_epoch).execute(p).await.map(|result| result.rows_affected() > 0))
+    .sql_context("raising a repair epoch")
+}
+
+/// Returns, by fileserver name, the number of stale Git lock files that its agent has removed since
+/// it started.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn locks_removed(db: &Database) -> Result<Vec<(String, i64)>> {
+    super::on!(db, p => sqlx::query_as(
+        "/* maintenance::locks_removed */ SELECT name, locks_removed FROM fileservers ORDER BY name",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading stale lock counts")
+}

@@ -1,0 +1,128 @@
+//! Goal pauses and health check mutes. Expired entries are ignored, and deleted when the next one
+//! is written.
+use super::audit::PendingAuditEntry;
+use super::transaction::{Tx, within};
+use super::values::Strings;
+use super::{Database, SqlContext, Result, on};
+use trued_model::Millis;
+use serde::{Deserialize, Serialize};
+
+/// An active pause or mute.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, sqlx::FromRow)]
+pub struct Pause {
+    /// `goal:<name>` for a paused goal, `health:<CODE>` for a muted health code, or
+    /// `health:GOAL_UNMET:<name>` for a muted unmet-goal warning.
+    pub name: String,
+    /// The operator who set it.
+    pub actor: String,
+    /// The reason given.
+    pub reason: String,
+    /// Expiry time, or `None` if it lasts until an operator ends it.
+    pub until: Option<Millis>,
+    /// When it was set.
+    pub at: Millis,
+}
+
+impl Pause {
+    /// Returns the goal name, if this pauses a goal.
+    #[must_use]
+    pub fn goal(&self) -> Option<&str> {
+        self.name.strip_prefix("goal:")
+    }
+
+    /// Returns the health code, if this is a mute.
+    #[must_use]
+    pub fn code(&self) -> Option<&str> {
+        self.name.strip_prefix("health:")
+    }
+}
+
+/// Returns the key for pausing a goal.
+#[must_use]
+pub fn goal_key(goal: &str) -> String {
+    format!("goal:{goal}")
+}
+
+/// Returns the key for muting a health code.
+#[must_use]
+pub fn health_code_key(code: &str) -> String {
+    format!("health:{code}")
+}
+
+/// Returns all active pauses and mutes, ordered by name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn all(db: &Database) -> Result<Vec<Pause>> {
+    on!(db, p => sqlx::query_as(
+        "/* pauses::all */ SELECT name, who, reason, until, at FROM pauses \
+          WHERE until IS NULL OR until > (SELECT now FROM clock) ORDER BY name LIMIT 10000",
+    )
+    .fetch_all(p).await)
+    .sql_context("reading pauses")
+}
+
+/// Creates or replaces a pause.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn put(db: &Database, name: &str, actor: &str, reason: &str, until: Option<Millis>) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    delete_expired(&mut tx).await?;
+    within!(&mut tx, c => sqlx::query(
+        "/* pauses::put */ INSERT INTO pauses (name, who, reason, until, at) \
+         SELECT $1, $2, $3, CAST($4 AS BIGINT), now FROM clock WHERE true ON CONFLICT (name) DO UPDATE \
+            SET who = excluded.who, reason = excluded.reason, until = excluded.until, at = excluded.at",
+    )
+    .bind(name).bind(actor).bind(reason).bind(until).execute(c).await.map(drop))
+    .sql_context("pausing")?;
+    tx.commit().await
+}
+
+async fn delete_expired(tx: &mut Tx) -> Result<()> {
+    within!(tx, c => sqlx::query(
+        "/* pauses::delete_expired */ DELETE FROM pauses WHERE until <= (SELECT now FROM clock)",
+    )
+    .execute(c).await.map(drop))
+    .sql_context("deleting expired pauses")
+}
+
+/// Ends a pause. Returns whether it existed.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn end(db: &Database, name: &str) -> Result<bool> {
+    let mut tx = Tx::begin(db).await?;
+    let ended = within!(&mut tx, c => sqlx::query(
+        "/* pauses::end */ DELETE FROM pauses WHERE name = $1",
+    )
+    .bind(name).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context("ending a pause")?;
+    tx.commit().await?;
+    Ok(ended > 0)
+}
+
+/// Deletes the pauses and warning mutes of these goals.
+pub(super) async fn delete_for_goals(tx: &mut Tx, goals: &Strings) -> Result<()> {
+    delete_expired(tx).await?;
+    let sql = tx.engine().sql(
+        "/* pauses::delete_for_goals, sqlite */ DELETE FROM pauses \
+          WHERE (name LIKE 'goal:%' AND substr(name, 6) IN (SELECT value FROM json_each($1))) \
+             OR (name LIKE 'health:GOAL_UNMET:%' AND substr(name, 19) IN (SELECT value FROM json_each($1))) \
+         RETURNING name, who, reason, until, at",
+        "/* pauses::delete_for_goals, postgres */ DELETE FROM pauses \
+          WHERE (name LIKE 'goal:%' AND substr(name, 6) = ANY($1)) \
+             OR (name LIKE 'health:GOAL_UNMET:%' AND substr(name, 19) = ANY($1)) \
+         RETURNING name, who, reason, until, at",
+    );
+    let deleted: Vec<Pause> = within!(&mut *tx, c => sqlx::query_as(sql).bind(goals).fetch_all(c).await)
+        .sql_context("deleting pauses of removed goals")?;
+    for pause in deleted {
+        let (action, subject) = match pause.code() {
+            Some(code) => ("health.unmute", code),
+            None => ("goal.resume", pause.goal().unwrap_or_default()),
+        };
+        PendingAuditEntry::for_removed_goal(action, subject, serde_json::json!({ "was": pause })).insert(tx).await?;
+    }
+    Ok(())
+}

@@ -1,0 +1,434 @@
+//! Push rows: open, renew, take over and close. The open row serializes writes to a repository.
+//!
+//! The lock order is the repository row, then its replicas. A repository has at most one open push.
+//! The push gets an epoch when it opens, a takeover increments it, and closing requires the current
+//! epoch. A router that stalled past its lease can therefore neither close nor acknowledge the
+//! push. Leases use the database clock.
+//!
+//! This module only stores decisions made elsewhere, except that voters are chosen inside the
+//! opening transaction.
+
+use super::repositories::lock;
+use super::rows;
+use super::transaction::{Tx, retrying, within};
+use super::values::{checksum, parse_enum};
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
+use trued_model::checksum::Checksum;
+use trued_model::fleet::{Health, Intent, ReplicaState, Repository};
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RackId, RepositoryId};
+use trued_model::push::{VoterCandidate, VoterSelection, QuorumUnavailable, select_voters};
+use trued_model::wire::push::RefCommand;
+use trued_model::{MAX_LEASE_DURATION, Millis};
+use sqlx::types::Json;
+
+mod adopt;
+pub mod barrier;
+mod close;
+mod recent;
+mod recovery;
+mod history;
+
+pub use adopt::{
+    Adoption, adopt, pending_adoption, advance_epoch, fence_all, repositories_ahead_of_database, is_database_behind, cancel_superseded_adoption, request_adoption,
+};
+pub use close::{PushHandle, abort, commit};
+pub use recent::{RecentPushCounts, recent_counts};
+pub use recovery::{ClaimedPush, close_recovered, expired, take_over, mark_undecided};
+pub use history::{PushRecord, list_history};
+
+/// Epochs that agents report at or above this value are ignored as invalid.
+const MAX_EPOCH: i64 = 1 << 62;
+
+/// A replica and its agent's endpoint, as needed for a push.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PushReplica {
+    /// Fileserver ID.
+    pub id: FileserverId,
+    /// The agent's endpoint.
+    pub endpoint: Endpoint,
+    /// The fileserver's rack.
+    pub rack: RackId,
+    /// Replica state.
+    pub state: ReplicaState,
+    /// Whether the replica has the authoritative checksum.
+    pub in_sync: bool,
+    /// The fileserver's desired state.
+    pub intent: Intent,
+    /// The fileserver's last observed health.
+    pub health: Health,
+    /// Whether live replicas on the fileserver count towards the replication factor.
+    pub counts: bool,
+    /// Whether the storage root differs from the one that stored its replicas.
+    pub root_replaced: bool,
+}
+
+impl PushReplica {
+    /// Whether the agent may be contacted.
+    #[must_use]
+    pub fn is_reachable(&self) -> bool {
+        self.health != Health::Offline && !self.root_replaced
+    }
+
+    /// Whether the replica can serve reads when its agent is reachable.
+    #[must_use]
+    pub fn is_readable(&self) -> bool {
+        matches!(self.state, ReplicaState::Live | ReplicaState::Leaving) && self.in_sync
+    }
+
+    /// Whether the replica is readable and reachable, and so takes part in pushes.
+    #[must_use]
+    pub fn accepts_pushes(&self) -> bool {
+        self.is_readable() && self.is_reachable()
+    }
+
+    fn candidate(&self, ready: &[FileserverId]) -> VoterCandidate {
+        VoterCandidate {
+            fileserver: self.id,
+            rack: self.rack,
+            state: self.state,
+            intent: self.intent,
+            counts: self.counts,
+            in_sync: self.in_sync,
+            ready: ready.contains(&self.id),
+        }
+    }
+}
+
+#[derive(sqlx::FromRow)]
+struct PushReplicaRow {
+    fileserver_id: FileserverId,
+    name: String,
+    url: String,
+    rack_id: RackId,
+    state: String,
+    in_sync: bool,
+    intent: String,
+    health: String,
+    counts_for_replication: bool,
+    empty_since: Option<Millis>,
+}
+
+impl TryFrom<PushReplicaRow> for PushReplica {
+    type Error = DatabaseError;
+
+    fn try_from(row: PushReplicaRow) -> Result<Self> {
+        Ok(Self {
+            id: row.fileserver_id,
+            endpoint: Endpoint { name: row.name, url: row.url },
+            rack: row.rack_id,
+            state: parse_enum(&row.state)?,
+            in_sync: row.in_sync,
+            intent: parse_enum(&row.intent)?,
+            health: parse_enum(&row.health)?,
+            counts: row.counts_for_replication,
+            root_replaced: row.empty_since.is_some(),
+        })
+    }
+}
+
+/// Returns all replicas of a repository.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn replicas(db: &Database, repository: RepositoryId) -> Result<Vec<PushReplica>> {
+    let rows: Vec<PushReplicaRow> = on!(db, p => sqlx::query_as(
+        "/* pushes::replicas */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent, f.health, \
+                f.counts, f.empty_since \
+           FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
+    )
+    .bind(repository).fetch_all(p).await)
+    .sql_context("reading a repository's replicas")?;
+    rows::convert_all(rows)
+}
+
+async fn replicas_in_tx(tx: &mut Tx, repository: RepositoryId) -> Result<Vec<PushReplica>> {
+    let rows: Vec<PushReplicaRow> = within!(tx, c => sqlx::query_as(
+        "/* pushes::replicas_in_tx */ SELECT r.fileserver_id, f.name, f.url, f.rack_id, r.state, r.in_sync, f.intent, \
+                f.health, f.counts, f.empty_since \
+           FROM replicas r JOIN fileservers f ON f.id = r.fileserver_id WHERE r.repository_id = $1 ORDER BY r.fileserver_id",
+    )
+    .bind(repository).fetch_all(c).await)
+    .sql_context("reading a repository's replicas")?;
+    rows::convert_all(rows)
+}
+
+/// An active write lock, which rejects pushes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct WriteLock {
+    /// Reason shown to the client.
+    pub reason: String,
+    /// Time until the lock expires unless renewed.
+    pub remaining_ms: Millis,
+}
+
+/// Remaining lifetimes of a repository's write lock and write barrier; zero or negative if unset.
+#[derive(Default, sqlx::FromRow)]
+struct WriteGates {
+    reason: String,
+    lock_ms: Millis,
+    barrier_ms: Millis,
+}
+
+const WRITE_GATES: &str = "/* pushes::write_gates */ SELECT COALESCE(write_lock_reason, '') AS reason, \
+        COALESCE(write_lock_until - (SELECT now FROM clock), 0) AS lock_ms, \
+        COALESCE(write_barrier_until - (SELECT now FROM clock), 0) AS barrier_ms \
+   FROM repositories WHERE id = $1";
+
+impl WriteGates {
+    fn lock(&self) -> Option<WriteLock> {
+        (self.lock_ms > 0).then(|| WriteLock { reason: self.reason.clone(), remaining_ms: self.lock_ms })
+    }
+
+    /// A barrier far beyond its lifetime predates a backward clock step and is ignored.
+    fn is_paused(&self) -> bool {
+        (1..2 * barrier::LIFETIME_MS).contains(&self.barrier_ms)
+    }
+}
+
+/// An open push that blocks later pushes.
+#[derive(Debug, Clone, PartialEq, Eq, sqlx::FromRow)]
+pub struct BlockingPush {
+    /// Push ID.
+    pub id: i64,
+    /// Remaining lease time. If negative, any process may recover the push.
+    pub left_ms: Millis,
+    /// Why automatic recovery is impossible, if it is.
+    pub undecided: Option<String>,
+}
+
+impl BlockingPush {
+    /// Treats a lease that predates a backward clock step as expired.
+    fn expire_if_implausible(self) -> Self {
+        Self { left_ms: if self.left_ms > MAX_LEASE_DURATION { -1 } else { self.left_ms }, ..self }
+    }
+}
+
+/// Conditions that currently block pushes to a repository.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct PushBlockers {
+    /// The write lock, if held.
+    pub lock: Option<WriteLock>,
+    /// Whether a repair holds the write barrier.
+    pub paused: bool,
+    /// The open push, if any.
+    pub open_push: Option<BlockingPush>,
+}
+
+/// Returns the conditions that would block a new push.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn blockers(db: &Database, repository: RepositoryId) -> Result<PushBlockers> {
+    let context = "checking for push blockers";
+    let gates: Option<WriteGates> =
+        on!(db, p => sqlx::query_as(WRITE_GATES).bind(repository).fetch_optional(p).await).sql_context(context)?;
+    let gates = gates.unwrap_or_default();
+    let open_push: Option<BlockingPush> = on!(db, p => sqlx::query_as(
+        "/* pushes::ahead */ SELECT id, lease_until - (SELECT now FROM clock) AS left_ms, undecided FROM pushes \
+          WHERE repository_id = $1 AND state = 'open'",
+    )
+    .bind(repository).fetch_optional(p).await)
+    .sql_context(context)?;
+    Ok(PushBlockers { lock: gates.lock(), paused: gates.is_paused(), open_push: open_push.map(BlockingPush::expire_if_implausible) })
+}
+
+/// Returns the highest closed push epoch, or `None` if the repository does not exist. Fencing up to
+/// this epoch cannot abort a push that may still commit.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn closed_epoch(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
+    on!(db, p => sqlx::query_scalar(
+        "/* pushes::closed_epoch */ SELECT COALESCE((SELECT u.epoch - 1 FROM pushes u \
+                 WHERE u.repository_id = p.id AND u.state = 'open'), p.push_epoch) FROM repositories p WHERE p.id = $1",
+    )
+    .bind(repository).fetch_optional(p).await)
+    .sql_context("reading the last closed push")
+}
+
+/// Parameters for opening a push.
+#[derive(Debug, Clone)]
+pub struct OpenPushRequest<'a> {
+    /// Repository ID.
+    pub repository: RepositoryId,
+    /// The coordinating router.
+    pub router: &'a str,
+    /// The version against which the commands were validated.
+    pub base_version: i64,
+    /// The accepted ref updates.
+    pub commands: &'a [RefCommand],
+    /// The checksum after the push.
+    pub new: Checksum,
+    /// Fileservers that have staged the push's objects.
+    pub ready: &'a [FileserverId],
+    /// Lease duration.
+    pub lease_ms: Millis,
+    /// The highest push epoch reported by an agent. The new epoch exceeds it even after a database
+    /// restore.
+    pub min_epoch: i64,
+}
+
+/// A newly opened push.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OpenPush {
+    /// Push ID.
+    pub id: i64,
+    /// Push epoch.
+    pub epoch: i64,
+    /// The repository version before the push.
+    pub base_version: i64,
+    /// The authoritative checksum before the push.
+    pub base: Checksum,
+    /// The checksum after the push.
+    pub new: Checksum,
+    /// The voter count from which the write quorum is computed.
+    pub voter_count: u32,
+    /// The voters and followers.
+    pub participants: VoterSelection,
+}
+
+/// Result of trying to open a push.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum OpenOutcome {
+    /// The push was opened.
+    Open(OpenPush),
+    /// The repository no longer exists.
+    Removed,
+    /// The repository is write-locked.
+    Locked(WriteLock),
+    /// A repair holds the write barrier; retry shortly.
+    Paused,
+    /// Another push committed meanwhile; read the refs again.
+    VersionChanged,
+    /// Another push is open. Wait for it, or recover it if its lease has expired.
+    Busy(BlockingPush),
+    /// Too few replicas are available for a write quorum.
+    NoQuorum(QuorumUnavailable),
+}
+
+/// Opens a push and chooses its voters.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOutcome> {
+    retrying!(try_open(db, request).await)
+}
+
+async fn try_open(db: &Database, request: &OpenPushRequest<'_>) -> Result<OpenOutcome> {
+    let mut tx = Tx::begin(db).await?;
+    let Some(row) = lock(&mut tx, request.repository).await?.filter(|row| row.removed_at.is_none()) else {
+        return Ok(OpenOutcome::Removed);
+    };
+    if let Some(outcome) = check_blockers(&mut tx, &row, request.base_version).await? {
+        return Ok(outcome);
+    }
+    let Some(base) = row.checksum.filter(|base| base.key == request.new.key) else { return Ok(OpenOutcome::VersionChanged) };
+    let replicas = replicas_in_tx(&mut tx, row.id).await?;
+    let candidates: Vec<VoterCandidate> = replicas.iter().map(|replica| replica.candidate(request.ready)).collect();
+    let participants = match select_voters(&candidates, row.voter_count) {
+        Ok(participants) => participants,
+        Err(shortfall) => return Ok(OpenOutcome::NoQuorum(shortfall)),
+    };
+    let epoch = next_epoch(&mut tx, row.id, request.min_epoch).await?;
+    let id = insert(&mut tx, request, epoch, &participants.voters).await?;
+    tx.commit().await?;
+    let (base_version, new, voter_count) = (request.base_version, request.new, row.voter_count);
+    Ok(OpenOutcome::Open(OpenPush { id, epoch, base_version, base, new, voter_count, participants }))
+}
+
+async fn check_blockers(tx: &mut Tx, row: &Repository, base_version: i64) -> Result<Option<OpenOutcome>> {
+    let context = "checking for push blockers";
+    let gates: WriteGates =
+        within!(&mut *tx, c => sqlx::query_as(WRITE_GATES).bind(row.id).fetch_one(c).await).sql_context(context)?;
+    if let Some(lock) = gates.lock() {
+        return Ok(Some(OpenOutcome::Locked(lock)));
+    }
+    let open_push: Option<BlockingPush> = within!(tx, c => sqlx::query_as(
+        "/* pushes::busy */ SELECT id, lease_until - (SELECT now FROM clock) AS left_ms, undecided FROM pushes \
+          WHERE repository_id = $1 AND state = 'open'",
+    )
+    .bind(row.id).fetch_optional(c).await)
+    .sql_context(context)?;
+    let moved = (row.version != base_version).then_some(OpenOutcome::VersionChanged);
+    let paused = gates.is_paused().then_some(OpenOutcome::Paused);
+    Ok(open_push.map(|open_push| OpenOutcome::Busy(open_push.expire_if_implausible())).or(paused).or(moved))
+}
+
+/// Allocates the next push epoch, greater than `min_epoch`. The repository row must be locked.
+async fn next_epoch(tx: &mut Tx, repository: RepositoryId, min_epoch: i64) -> Result<i64> {
+    within!(tx, c => sqlx::query_scalar(
+        "/* pushes::next_epoch */ UPDATE repositories \
+            SET push_epoch = 1 + CASE WHEN push_epoch < $2 AND $2 < $3 THEN $2 ELSE push_epoch END \
+          WHERE id = $1 RETURNING push_epoch",
+    )
+    .bind(repository).bind(min_epoch).bind(MAX_EPOCH).fetch_one(c).await)
+    .sql_context("allocating a push epoch")
+}
+
+async fn insert(tx: &mut Tx, request: &OpenPushRequest<'_>, epoch: i64, voters: &[FileserverId]) -> Result<i64> {
+    within!(tx, c => sqlx::query_scalar(
+        "/* pushes::open */ INSERT INTO pushes (repository_id, state, base_version, epoch, router, commands, new_checksum, \
+                checksum_key, voters, opened_at, lease_until) \
+         SELECT $1, 'open', $2, $3, $4, $5, $6, $7, $8, now, now + $9 FROM clock RETURNING id",
+    )
+    .bind(request.repository).bind(request.base_version).bind(epoch).bind(request.router).bind(Json(request.commands))
+    .bind(request.new.sum.to_vec()).bind(request.new.key).bind(Json(voters)).bind(request.lease_ms)
+    .fetch_one(c).await)
+    .sql_context("opening a push")
+}
+
+/// Renews a push's lease. Returns `false` if the push was closed or taken over.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn renew(db: &Database, id: i64, epoch: i64, lease_ms: Millis) -> Result<bool> {
+    let renewed = on_writer!(db, p => sqlx::query(
+        "/* pushes::renew */ UPDATE pushes SET lease_until = (SELECT now FROM clock) + $3 \
+          WHERE id = $1 AND epoch = $2 AND state = 'open'",
+    )
+    .bind(id).bind(epoch).bind(lease_ms).execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("renewing a push's lease")?;
+    Ok(renewed == 1)
+}
+
+/// Returns whether a closed push committed, for a router that lost ownership of it. Returns `None`
+/// if the push is still open or was pruned.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn was_committed(db: &Database, id: i64) -> Result<Option<bool>> {
+    let state: Option<String> = on!(db, p => sqlx::query_scalar(
+        "/* pushes::was_committed */ SELECT state FROM pushes WHERE id = $1 AND state <> 'open'",
+    )
+    .bind(id).fetch_optional(p).await)
+    .sql_context("reading a push's outcome")?;
+    Ok(state.map(|state| state == "committed"))
+}
+
+/// Returns whether a push in the last `window_ms` milliseconds left a reachable replica out of sync
+/// that no evaluation of `goal` can have seen yet. Examines only the latest 1,000 pushes.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn any_left_replica_stale(db: &Database, goal: &str, window_ms: Millis) -> Result<bool> {
+    // The join order is fixed because SQLite would start from all out-of-sync replicas. A push
+    // becomes visible at its commit, shortly after its timestamp, so an evaluation that began
+    // within a second may have missed it.
+    on!(db, p => sqlx::query_scalar(
+        "/* pushes::any_left_replica_stale */ SELECT EXISTS (SELECT 1 FROM \
+            (SELECT repository_id, closed_at FROM pushes \
+              WHERE closed_at > COALESCE((SELECT evaluated_at - 1000 FROM goal_states WHERE goal = $1), 0) \
+                AND closed_at > (SELECT now FROM clock) - $2 ORDER BY closed_at DESC LIMIT 1000) u \
+            CROSS JOIN replicas r CROSS JOIN fileservers f \
+          WHERE r.repository_id = u.repository_id AND NOT r.in_sync AND r.out_of_sync_since >= u.closed_at \
+            AND f.id = r.fileserver_id AND f.health <> 'offline')",
+    )
+    .bind(goal).bind(window_ms).fetch_one(p).await)
+    .sql_context("checking for replicas that missed a push")
+}
+
+/// Decodes a push row's checksum columns.
+fn new_checksum(sum: Option<&[u8]>, key: Option<i64>) -> Result<Option<Checksum>> {
+    checksum(sum, key)
+}

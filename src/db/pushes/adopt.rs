@@ -1,0 +1,200 @@
+//! Adoption: an operator declares one replica authoritative when automatic recovery is impossible.
+//! The request is stored as a row and applied later in one transaction.
+
+use super::close::{PushHandle, to_ids, advance_version};
+use super::{MAX_EPOCH, next_epoch};
+use crate::repositories::lock;
+use crate::transaction::{Tx, retrying, within};
+use crate::{Database, SqlContext, Result, on, on_writer};
+use trued_model::checksum::Checksum;
+use trued_model::fleet::Repository;
+use trued_model::id::{FileserverId, RepositoryId};
+
+/// Requests that the replica on `from` become authoritative, replacing any earlier request.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn request_adoption(db: &Database, repository: RepositoryId, from: FileserverId) -> Result<()> {
+    let mut tx = Tx::begin(db).await?;
+    within!(&mut tx, c => sqlx::query(
+        "/* pushes::request_adoption */ INSERT INTO adoptions (repository_id, fileserver_id, wished_at) \
+         SELECT $1, $2, now FROM clock WHERE true \
+         ON CONFLICT (repository_id) DO UPDATE SET fileserver_id = excluded.fileserver_id, wished_at = excluded.wished_at",
+    )
+    .bind(repository).bind(from).execute(c).await.map(drop))
+    .sql_context("recording an adoption request")?;
+    tx.commit().await
+}
+
+/// Returns the fileserver named in the pending adoption request, if any.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn pending_adoption(db: &Database, repository: RepositoryId) -> Result<Option<FileserverId>> {
+    on!(db, p => sqlx::query_scalar(
+        "/* pushes::pending_adoption */ SELECT fileserver_id FROM adoptions WHERE repository_id = $1",
+    )
+    .bind(repository).fetch_optional(p).await)
+    .sql_context("reading an adoption request")
+}
+
+/// Cancels the adoption request if a push committed after it, and returns whether it did. The
+/// operator did not know of that push, and its client received an acknowledgement. Ignores pushes
+/// dated in the future: they predate a backward clock step and would cancel every request until the
+/// clock catches up.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn cancel_superseded_adoption(db: &Database, repository: RepositoryId) -> Result<bool> {
+    on_writer!(db, p => sqlx::query(
+        "/* pushes::cancel_superseded_adoption */ DELETE FROM adoptions WHERE repository_id = $1 AND EXISTS \
+           (SELECT 1 FROM pushes u WHERE u.repository_id = $1 AND u.state = 'committed' \
+               AND u.closed_at > adoptions.wished_at AND u.closed_at <= (SELECT now FROM clock))",
+    )
+    .bind(repository).execute(p).await.map(|result| result.rows_affected() > 0))
+    .sql_context("checking for pushes since an adoption request")
+}
+
+/// Returns the names of repositories with a replica ahead of the database, as detected by an
+/// inventory comparison or an open push. Returns at most 1,000 from each source.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn repositories_ahead_of_database(db: &Database) -> Result<Vec<String>> {
+    on!(db, p => sqlx::query_scalar(
+        "/* pushes::repositories_ahead_of_database */ SELECT name FROM ( \
+           SELECT * FROM (SELECT p.id, p.name FROM pushes u JOIN repositories p ON p.id = u.repository_id \
+                           WHERE u.state = 'open' AND u.undecided LIKE 'HISTORY_LOST%' AND p.removed_at IS NULL \
+                           LIMIT 1000) AS open \
+           UNION \
+           SELECT * FROM (SELECT p.id, p.name FROM lost_histories l JOIN repositories p ON p.id = l.repository_id \
+                             JOIN replicas r ON r.repository_id = l.repository_id AND r.fileserver_id = l.fileserver_id \
+                           WHERE p.removed_at IS NULL ORDER BY l.repository_id LIMIT 1000) AS compared \
+         ) AS lost ORDER BY id",
+    )
+    .fetch_all(p).await)
+    .sql_context("listing repositories with replicas ahead of the database")
+}
+
+/// Returns whether a replica of the repository is ahead of the database.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn is_database_behind(db: &Database, repository: RepositoryId) -> Result<bool> {
+    on!(db, p => sqlx::query_scalar(
+        "/* pushes::is_database_behind */ SELECT EXISTS (SELECT 1 FROM lost_histories l JOIN replicas r \
+                  ON r.repository_id = l.repository_id AND r.fileserver_id = l.fileserver_id WHERE l.repository_id = $1) \
+             OR EXISTS (SELECT 1 FROM pushes WHERE repository_id = $1 AND state = 'open' \
+                           AND undecided LIKE 'HISTORY_LOST%')",
+    )
+    .bind(repository).fetch_one(p).await)
+    .sql_context("checking whether the database is behind a replica")
+}
+
+/// Raises the push epoch to a value reported by an agent, so that the next push, recovery or fence
+/// exceeds it. Needed after a database restore. Returns whether the epoch changed.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn advance_epoch(db: &Database, repository: RepositoryId, observed_epoch: i64) -> Result<bool> {
+    on_writer!(db, p => sqlx::query(
+        "/* pushes::advance_epoch */ UPDATE repositories SET push_epoch = $2 WHERE id = $1 AND push_epoch < $2 AND $2 < $3",
+    )
+    .bind(repository).bind(observed_epoch).bind(MAX_EPOCH).execute(p).await.map(|result| result.rows_affected() > 0))
+    .sql_context("raising a push epoch")
+}
+
+/// Allocates a new push epoch for an adoption and takes any open push away from its router. Returns
+/// the epoch, below which all pushes are fenced, or `None` if the repository does not exist.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn fence_all(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
+    retrying!(try_fence_all(db, repository).await)
+}
+
+async fn try_fence_all(db: &Database, repository: RepositoryId) -> Result<Option<i64>> {
+    let mut tx = Tx::begin(db).await?;
+    if lock(&mut tx, repository).await?.is_none_or(|row| row.removed_at.is_some()) {
+        return Ok(None);
+    }
+    let epoch = next_epoch(&mut tx, repository, 0).await?;
+    within!(&mut tx, c => sqlx::query(
+        "/* pushes::fence_all */ UPDATE pushes SET epoch = $2 WHERE repository_id = $1 AND state = 'open'",
+    )
+    .bind(repository).bind(epoch).execute(c).await.map(drop))
+    .sql_context("fencing a repository's pushes")?;
+    tx.commit().await?;
+    Ok(Some(epoch))
+}
+
+/// Parameters for applying an adoption.
+#[derive(Debug, Clone)]
+pub struct Adoption<'a> {
+    /// Repository ID.
+    pub repository: RepositoryId,
+    /// The epoch under which the replicas were fenced.
+    pub epoch: i64,
+    /// The expected current version.
+    pub version: i64,
+    /// The new version, greater than any replica's journalled version.
+    pub next_version_number: i64,
+    /// The fileserver of the adopted replica. Its recorded corruption is cleared as outdated or
+    /// accepted.
+    pub from: FileserverId,
+    /// The adopted replica's checksum.
+    pub checksum: Checksum,
+    /// Replicas with that checksum.
+    pub matching: &'a [FileserverId],
+    /// The process that applies the adoption.
+    pub by: &'a str,
+}
+
+/// Makes a replica's state authoritative, aborts any open push and deletes the request. Returns
+/// `false` without writing if the repository changed meanwhile.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
+    retrying!(try_adopt(db, adoption).await)
+}
+
+async fn try_adopt(db: &Database, adoption: &Adoption<'_>) -> Result<bool> {
+    let Adoption { repository, epoch, version, next_version_number, from, checksum, matching, by } = adoption;
+    let context = "adopting a replica";
+    let mut tx = Tx::begin(db).await?;
+    let row = lock(&mut tx, *repository).await?;
+    let is_unchanged =
+        |row: &Repository| row.removed_at.is_none() && row.version == *version && row.push_epoch == *epoch;
+    if !row.as_ref().is_some_and(is_unchanged) {
+        return Ok(false);
+    }
+    within!(&mut tx, c => sqlx::query(
+        "/* pushes::adopt_over */ UPDATE pushes SET state = 'aborted', closed_at = (SELECT now FROM clock), \
+                settled_by = $2, undecided = NULL WHERE repository_id = $1 AND state = 'open'",
+    )
+    .bind(repository).bind(by).execute(c).await.map(drop))
+    .sql_context(context)?;
+    within!(&mut tx, c => sqlx::query("/* pushes::adopted */ DELETE FROM adoptions WHERE repository_id = $1")
+        .bind(repository).execute(c).await.map(drop))
+    .sql_context(context)?;
+    within!(&mut tx, c => sqlx::query("/* pushes::found_again */ DELETE FROM lost_histories WHERE repository_id = $1")
+        .bind(repository).execute(c).await.map(drop))
+    .sql_context(context)?;
+    let matching = to_ids(matching);
+    let sql = tx.engine().sql(
+        "/* pushes::adopt_equal, sqlite */ UPDATE replicas SET in_sync = TRUE, out_of_sync_since = NULL, damage = NULL \
+          WHERE repository_id = $1 AND state IN ('live', 'leaving') AND (damage IS NULL OR fileserver_id = $3) \
+            AND fileserver_id IN (SELECT value FROM json_each($2))",
+        "/* pushes::adopt_equal, postgres */ UPDATE replicas SET in_sync = TRUE, out_of_sync_since = NULL, damage = NULL \
+          WHERE repository_id = $1 AND state IN ('live', 'leaving') AND (damage IS NULL OR fileserver_id = $3) \
+            AND fileserver_id = ANY($2)",
+    );
+    within!(&mut tx, c => sqlx::query(sql)
+        .bind(repository).bind(&matching).bind(from).execute(c).await.map(drop))
+    .sql_context(context)?;
+    let closing = PushHandle { repository: *repository, id: 0, epoch: 0, base_version: next_version_number - 1 };
+    advance_version(&mut tx, closing, checksum, &matching, 0).await?;
+    tx.commit().await?;
+    Ok(true)
+}

@@ -1,0 +1,321 @@
+//! Counts and lists the backlog: the open findings that have a repair.
+
+use super::super::{Database, DatabaseError, Result, on};
+use super::selective;
+use trued_model::Millis;
+use trued_model::finding::{Deferral, FindingState};
+use serde::{Deserialize, Serialize};
+
+/// Backlog size by state.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct BacklogCounts {
+    /// Findings by state.
+    pub states: Vec<(FindingState, i64)>,
+    /// Time at which the oldest finding was opened.
+    pub oldest: Option<Millis>,
+    /// Ready findings per repair: the repair, the count, and the earliest time at which one became
+    /// ready.
+    pub ready: Vec<(String, i64, Millis)>,
+}
+
+impl BacklogCounts {
+    /// Number of findings in `state`.
+    #[must_use]
+    pub fn of(&self, state: FindingState) -> i64 {
+        self.states.iter().find(|(entry, _)| *entry == state).map_or(0, |(_, count)| *count)
+    }
+
+    /// Total number of findings.
+    #[must_use]
+    pub fn total(&self) -> i64 {
+        self.states.iter().map(|(_, count)| count).sum()
+    }
+}
+
+/// Selects findings from the backlog. Unset fields match everything.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct BacklogFilter {
+    /// Goal name.
+    pub goal: Option<String>,
+    /// Fileserver name.
+    pub fileserver: Option<String>,
+    /// Finding state.
+    pub state: Option<FindingState>,
+}
+
+impl BacklogFilter {
+    /// Returns the goal, fileserver and state as bind values. An empty string matches everything.
+    pub(super) fn bind_values(&self) -> (&str, &str, &str) {
+        let (goal, fileserver) = (self.goal.as_deref(), self.fileserver.as_deref());
+        (
+            goal.unwrap_or_default(),
+            fileserver.unwrap_or_default(),
+            self.state.map_or("", FindingState::as_str),
+        )
+    }
+}
+
+/// An open finding with its repository and fileserver names resolved.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct BacklogRow {
+    /// Finding ID.
+    pub id: i64,
+    /// The violated goal.
+    pub goal: String,
+    /// Subject of the finding.
+    pub subject: String,
+    /// Repository name.
+    pub repository: Option<String>,
+    /// Fileserver name.
+    pub fileserver: Option<String>,
+    /// Repair name.
+    pub repair: Option<String>,
+    /// State of the finding's repair.
+    pub state: FindingState,
+    /// Priority. Higher values are repaired first.
+    pub priority: i32,
+    /// Reason given by the goal.
+    pub reason: Option<String>,
+    /// Reason why the repair is deferred.
+    pub wait_reason: Option<String>,
+    /// Time at which the finding was opened.
+    pub opened_at: Millis,
+    /// Number of failed attempts.
+    pub tries: i32,
+    /// Number of attempts after which the goal still returned the finding.
+    pub ineffective: i32,
+    /// Earliest time of the next attempt.
+    pub next_at: Millis,
+    /// Latest progress message of the running attempt.
+    pub progress: Option<String>,
+}
+
+impl BacklogRow {
+    /// Display name of the subject.
+    #[must_use]
+    pub fn about(&self) -> String {
+        match (&self.repository, &self.fileserver) {
+            (Some(repository), Some(fileserver)) => format!("{repository}@{fileserver}"),
+            (Some(name), None) | (None, Some(name)) => name.clone(),
+            (None, None) => self.subject.clone(),
+        }
+    }
+
+    /// The repair's progress or deferral reason. Empty if dispatch has not considered the finding
+    /// yet.
+    #[must_use]
+    pub fn waits_for(&self) -> &str {
+        self.progress.as_deref().or(self.wait_reason.as_deref()).unwrap_or_default()
+    }
+}
+
+/// Counts open findings per fileserver.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn by_fileserver(db: &Database) -> Result<Vec<(i64, i64)>> {
+    on!(db, p => sqlx::query_as(
+        "/* report::backlog::by_fileserver */ SELECT fileserver_id, count(*) FROM findings
+          WHERE fileserver_id IS NOT NULL GROUP BY fileserver_id ORDER BY fileserver_id",
+    )
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { doing: "counting findings by fileserver", source })
+}
+
+/// Counts the backlog by state and finds its oldest finding.
+///
+/// # Errors
+/// Fails on a database error, or on an unknown state written by a newer version.
+pub async fn counts(db: &Database) -> Result<BacklogCounts> {
+    let rows: Vec<(String, String, i64, i64, i64)> = on!(db, p => sqlx::query_as(
+        "/* report::backlog::counts */
+         SELECT state, repair, count(*), min(opened_at), min(next_at) FROM findings WHERE repair IS NOT NULL
+          GROUP BY state, repair ORDER BY state, repair",
+    )
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { doing: "counting the backlog", source })?;
+    let mut counts = BacklogCounts { oldest: rows.iter().map(|row| row.3).min(), ..BacklogCounts::default() };
+    for (state, repair, n, _, since) in rows {
+        let state: FindingState = parse_state(&state)?;
+        match counts.states.iter_mut().find(|(entry, _)| *entry == state) {
+            Some((_, count)) => *count += n,
+            None => counts.states.push((state, n)),
+        }
+        if state == FindingState::Ready {
+            counts.ready.push((repair, n, since));
+        }
+    }
+    Ok(counts)
+}
+
+/// Returns up to `limit` IDs of matching open findings, ascending from `after`, for bulk actions.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn ids(db: &Database, filter: &BacklogFilter, after: i64, limit: i64) -> Result<Vec<i64>> {
+    if let Some(narrowed) = selective::candidate_ids(db, filter).await? {
+        return selective::ids(db, filter, &narrowed, after, limit).await;
+    }
+    let (goal, fileserver, state) = filter.bind_values();
+    on!(db, p => sqlx::query_scalar(
+        "/* report::backlog::ids */
+         SELECT n.id FROM findings n
+          WHERE n.id > $5 AND n.repair IS NOT NULL AND ($1 = '' OR n.goal = $1)
+            AND ($2 = '' OR n.fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+            AND ($3 = '' OR n.state = $3)
+          ORDER BY n.id LIMIT $4",
+    )
+    .bind(goal)
+    .bind(fileserver)
+    .bind(state)
+    .bind(limit)
+    .bind(after)
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { doing: "selecting findings", source })
+}
+
+/// Returns the most common deferral reason among up to 1,000 ready findings of a repair, or `None`
+/// if none is deferred.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn top_deferral(db: &Database, repair: &str) -> Result<Option<String>> {
+    let top: Option<(Option<String>, i64)> = on!(db, p => sqlx::query_as(
+        // Order by the index of deferred findings. Otherwise SQLite scans the whole backlog.
+        "/* report::backlog::mostly_waits */
+         SELECT s.why, count(*) AS many FROM (SELECT CAST(deferral AS TEXT) AS why FROM findings
+                  WHERE state = 'ready' AND repair || '' = $1 AND deferral IS NOT NULL
+                  ORDER BY goal, id LIMIT 1000) s
+          GROUP BY s.why ORDER BY many DESC LIMIT 1",
+    )
+    .bind(repair)
+    .fetch_optional(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { doing: "reading the backlog's deferral reasons", source })?;
+    Ok(top.and_then(|(reason, _)| reason).map(|text| describe_deferral(&text)))
+}
+
+/// Pagination cursor for the backlog, which is ordered by priority and then age. Formatted as
+/// `PRIORITY.ID`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct BacklogCursor {
+    /// Priority. Higher values come first.
+    pub priority: i32,
+    /// Finding ID.
+    pub id: i64,
+}
+
+impl std::fmt::Display for BacklogCursor {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{}.{}", self.priority, self.id)
+    }
+}
+
+impl std::str::FromStr for BacklogCursor {
+    type Err = String;
+
+    fn from_str(text: &str) -> std::result::Result<Self, String> {
+        let parse_parts = |(priority, id): (&str, &str)| {
+            Some(Self { priority: priority.parse().ok()?, id: id.parse().ok()? })
+        };
+        text.split_once('.')
+            .and_then(parse_parts)
+            .ok_or_else(|| format!("invalid backlog cursor {text:?}: expected PRIORITY.ID, such as 500.17"))
+    }
+}
+
+/// Lists up to `limit` backlog findings after the cursor, most urgent first.
+///
+/// # Errors
+/// Fails on a database error or if a row cannot be decoded.
+pub async fn list(
+    db: &Database,
+    filter: &BacklogFilter,
+    after: Option<BacklogCursor>,
+    limit: i64,
+) -> Result<Vec<BacklogRow>> {
+    let after = after.unwrap_or(BacklogCursor { priority: i32::MAX, id: 0 });
+    if let Some(narrowed) = selective::candidate_ids(db, filter).await? {
+        let rows = selective::list(db, filter, &narrowed, after, limit).await?;
+        return rows.into_iter().map(RawBacklogRow::decode).collect();
+    }
+    let (goal, fileserver, state) = filter.bind_values();
+    let rows: Vec<RawBacklogRow> = on!(db, p => sqlx::query_as(
+        "/* report::backlog::list */
+         SELECT n.id, n.goal, n.subject, r.name AS repository, f.name AS fileserver, n.repair, n.state, n.priority,
+                n.reason, CAST(n.deferral AS TEXT) AS deferral, n.opened_at, n.tries, n.ineffective, n.next_at,
+                a.progress
+           FROM findings n
+           LEFT JOIN repositories r ON r.id = n.repository_id
+           LEFT JOIN fileservers f ON f.id = n.fileserver_id
+           LEFT JOIN attempts a ON a.finding_id = n.id
+          WHERE n.repair IS NOT NULL AND ($1 = '' OR n.goal = $1)
+            AND ($2 = '' OR n.fileserver_id = (SELECT id FROM fileservers WHERE name = $2))
+            AND ($3 = '' OR n.state = $3) AND (n.priority < $5 OR n.priority = $5 AND n.id > $6)
+          ORDER BY n.priority DESC, n.id LIMIT $4",
+    )
+    .bind(goal)
+    .bind(fileserver)
+    .bind(state)
+    .bind(limit)
+    .bind(after.priority)
+    .bind(after.id)
+    .fetch_all(p)
+    .await)
+    .map_err(|source| DatabaseError::Sql { doing: "listing the backlog", source })?;
+    rows.into_iter().map(RawBacklogRow::decode).collect()
+}
+
+#[derive(sqlx::FromRow)]
+pub(super) struct RawBacklogRow {
+    id: i64,
+    goal: String,
+    subject: String,
+    repository: Option<String>,
+    fileserver: Option<String>,
+    repair: Option<String>,
+    state: String,
+    priority: i32,
+    reason: Option<String>,
+    deferral: Option<String>,
+    opened_at: i64,
+    tries: i32,
+    ineffective: i32,
+    next_at: i64,
+    progress: Option<String>,
+}
+
+impl RawBacklogRow {
+    pub(super) fn decode(self) -> Result<BacklogRow> {
+        Ok(BacklogRow {
+            id: self.id,
+            state: parse_state(&self.state)?,
+            wait_reason: self.deferral.map(|text| describe_deferral(&text)),
+            goal: self.goal,
+            subject: self.subject,
+            repository: self.repository,
+            fileserver: self.fileserver,
+            repair: self.repair,
+            priority: self.priority,
+            reason: self.reason,
+            opened_at: self.opened_at,
+            tries: self.tries,
+            ineffective: self.ineffective,
+            next_at: self.next_at,
+            progress: self.progress,
+        })
+    }
+}
+
+/// Formats a stored deferral. One written by a newer version is returned verbatim.
+fn describe_deferral(text: &str) -> String {
+    serde_json::from_str::<Deferral>(text).map_or_else(|_| text.to_owned(), |deferral| deferral.to_string())
+}
+
+fn parse_state(text: &str) -> Result<FindingState> {
+    text.parse()
+        .map_err(|error: trued_model::token::UnknownWord| DatabaseError::InvalidData(error.to_string()))
+}

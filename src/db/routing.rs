@@ -1,0 +1,218 @@
+//! Router queries: resolving names to readable replicas, and storing observations of fileserver
+//! health.
+
+use super::values::parse_enum;
+use super::{Database, DatabaseError, SqlContext, Result, on, on_writer};
+use trued_model::Millis;
+use trued_model::fleet::{Health, Intent, ReplicaState};
+use trued_model::grant::Endpoint;
+use trued_model::id::{FileserverId, RepositoryId};
+use sqlx::types::Json;
+
+/// A repository and its readable replicas.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Route {
+    /// Repository ID.
+    pub id: RepositoryId,
+    /// Repository name.
+    pub name: String,
+    /// In-sync replicas that are live or leaving.
+    pub replicas: Vec<ReadReplica>,
+}
+
+/// A readable replica and its fileserver's state at query time.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ReadReplica {
+    /// Fileserver ID.
+    pub fileserver: FileserverId,
+    /// The fileserver's name and agent URL.
+    pub endpoint: Endpoint,
+    /// The fileserver's rack.
+    pub rack: String,
+    /// The fileserver's desired state.
+    pub intent: Intent,
+    /// The fileserver's health, as last observed by the controllers.
+    pub health: Health,
+    /// Whether the storage root differs from the one that stored its replicas.
+    pub root_replaced: bool,
+    /// Load average over one minute, in thousandths.
+    pub load: i64,
+    /// Replica state.
+    pub state: ReplicaState,
+}
+
+#[derive(sqlx::FromRow)]
+struct RouteRow {
+    id: RepositoryId,
+    name: String,
+    fileserver_id: Option<FileserverId>,
+    state: Option<String>,
+    fileserver: Option<String>,
+    url: Option<String>,
+    rack: Option<String>,
+    intent: Option<String>,
+    health: Option<String>,
+    empty_since: Option<Millis>,
+    load: Option<i64>,
+}
+
+/// Returns the route for `name`, or for `fallback` if no repository has that name.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn by_name(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
+    let rows: Vec<RouteRow> = on!(db, p => sqlx::query_as(
+        "/* routing::by_name */ SELECT r.id, r.name, p.fileserver_id, p.state, f.name AS fileserver, f.url, \
+                k.name AS rack, f.intent, f.health, f.empty_since, f.load \
+           FROM repositories r \
+           LEFT JOIN replicas p ON p.repository_id = r.id AND p.in_sync AND p.state IN ('live', 'leaving') \
+           LEFT JOIN fileservers f ON f.id = p.fileserver_id \
+           LEFT JOIN racks k ON k.id = f.rack_id \
+          WHERE r.name IN ($1, $2) AND r.removed_at IS NULL ORDER BY r.id, p.fileserver_id",
+    )
+    .bind(name).bind(fallback).fetch_all(p).await)
+    .sql_context("looking up a repository's route")?;
+    let exact = rows.iter().any(|row| row.name == name);
+    let mut route: Option<Route> = None;
+    for row in rows.into_iter().filter(|row| !exact || row.name == name) {
+        let (id, name) = (row.id, row.name.clone());
+        let route = route.get_or_insert_with(|| Route { id, name, replicas: Vec::new() });
+        route.replicas.extend(replica_from_row(row)?);
+    }
+    Ok(route)
+}
+
+/// Like [`by_name`], but falls back to former names. The route always has the repository's current
+/// name.
+///
+/// A former name belongs to the last repository that had it, and resolves to `None` if that one was
+/// removed.
+///
+/// # Errors
+/// Fails if a query fails.
+pub async fn resolve(db: &Database, name: &str, fallback: &str) -> Result<Option<Route>> {
+    if let Some(route) = by_name(db, name, fallback).await? {
+        return Ok(Some(route));
+    }
+    let renamed: Option<(RepositoryId, String)> = on!(db, p => sqlx::query_as(
+        "/* routing::resolve */ SELECT id, name FROM repositories WHERE removed_at IS NULL AND id = COALESCE( \
+           (SELECT repository_id FROM former_names WHERE name = $1 ORDER BY generation DESC, repository_id DESC LIMIT 1), \
+           (SELECT repository_id FROM former_names WHERE name = $2 ORDER BY generation DESC, repository_id DESC LIMIT 1))",
+    )
+    .bind(name).bind(fallback).fetch_optional(p).await)
+    .sql_context("looking up a former repository name")?;
+    let Some((id, name)) = renamed else { return Ok(None) };
+    // A second rename between the queries must not look like a free name, which a push could claim.
+    let route = by_name(db, &name, &name).await?.filter(|route| route.id == id);
+    Ok(Some(route.unwrap_or(Route { id, name, replicas: Vec::new() })))
+}
+
+fn replica_from_row(row: RouteRow) -> Result<Option<ReadReplica>> {
+    let RouteRow { fileserver_id, state, fileserver, url, rack, intent, health, empty_since, load, .. } = row;
+    let (Some(id), Some(name), Some(url), Some(state), Some(intent), Some(health)) =
+        (fileserver_id, fileserver, url, state, intent, health)
+    else {
+        return Ok(None);
+    };
+    Ok(Some(ReadReplica {
+        fileserver: id,
+        endpoint: Endpoint { name, url },
+        rack: rack.unwrap_or_default(),
+        intent: parse_enum(&intent)?,
+        health: parse_enum(&health)?,
+        root_replaced: empty_since.is_some(),
+        load: load.unwrap_or(0),
+        state: parse_enum(&state)?,
+    }))
+}
+
+/// One observation of a fileserver's reachability.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct FileserverObservation {
+    /// Fileserver ID.
+    pub fileserver: FileserverId,
+    /// Whether the fileserver responded.
+    pub online: bool,
+}
+
+#[derive(serde::Serialize)]
+struct ObservationRow {
+    id: i64,
+    verdict: &'static str,
+}
+
+/// Stores an observer's results in one statement, timestamped by the database clock. Observers
+/// without a known rack share rack 0 and count as a single vote.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn record_observations(db: &Database, observer: &str, rack: &str, observations: &[FileserverObservation]) -> Result<u64> {
+    let rows: Vec<_> = observations
+        .iter()
+        .map(|observation| ObservationRow {
+            id: observation.fileserver.0,
+            verdict: if observation.online { Health::Online.as_str() } else { Health::Offline.as_str() },
+        })
+        .collect();
+    let sql = db.engine().sql(
+        "/* routing::record_observations, sqlite */ INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at) \
+         SELECT $1, COALESCE((SELECT id FROM racks WHERE name = $2), 0), f.id, v.value->>'verdict', \
+                (SELECT now FROM clock) \
+           FROM json_each($3) AS v JOIN fileservers f ON f.id = v.value->>'id' WHERE true \
+         ON CONFLICT (observer, fileserver_id) DO UPDATE SET rack_id = excluded.rack_id, \
+           verdict = excluded.verdict, at = excluded.at",
+        "/* routing::record_observations, postgres */ INSERT INTO observations (observer, rack_id, fileserver_id, verdict, at) \
+         SELECT $1, COALESCE((SELECT id FROM racks WHERE name = $2), 0), f.id, v.verdict, \
+                (SELECT now FROM clock) \
+           FROM jsonb_to_recordset($3) AS v (id BIGINT, verdict TEXT) JOIN fileservers f ON f.id = v.id \
+         ON CONFLICT (observer, fileserver_id) DO UPDATE SET rack_id = excluded.rack_id, \
+           verdict = excluded.verdict, at = excluded.at",
+    );
+    on_writer!(db, p => sqlx::query(sql)
+        .bind(observer).bind(rack).bind(Json(&rows)).execute(p).await.map(|result| result.rows_affected()))
+    .sql_context("recording fileserver observations")
+}
+
+/// A stored observation of a fileserver.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct PeerReport {
+    /// The observing component.
+    pub observer: String,
+    /// The observer's rack ID, or 0 if unknown.
+    pub rack: i64,
+    /// The observed fileserver.
+    pub fileserver: FileserverId,
+    /// Whether the fileserver responded.
+    pub online: bool,
+}
+
+#[derive(sqlx::FromRow)]
+struct PeerReportRow {
+    observer: String,
+    rack_id: i64,
+    fileserver_id: FileserverId,
+    verdict: String,
+}
+
+/// Returns observations newer than `max_age` by the database clock.
+///
+/// # Errors
+/// Fails on a database error.
+pub async fn peer_reports(db: &Database, max_age: Millis) -> Result<Vec<PeerReport>> {
+    let rows: Vec<PeerReportRow> = on!(db, p => sqlx::query_as(
+        "/* routing::peer_reports */ SELECT observer, rack_id, fileserver_id, verdict FROM observations \
+          WHERE at > (SELECT now FROM clock) - $1 ORDER BY observer, fileserver_id",
+    )
+    .bind(max_age).fetch_all(p).await)
+    .sql_context("reading fileserver observations")?;
+    let to_report = |row: PeerReportRow| {
+        let health: Health = parse_enum(&row.verdict)?;
+        Ok::<_, DatabaseError>(PeerReport {
+            observer: row.observer,
+            rack: row.rack_id,
+            fileserver: row.fileserver_id,
+            online: health == Health::Online,
+        })
+    };
+    rows.into_iter().map(to_report).collect()
+}

@@ -1,0 +1,64 @@
+//! On-demand scrubs.
+//!
+//! A request sets `replicas.scrubbed_at` to 0. The replica then sorts first in the index that the
+//! goal `replicas-scrubbed` already reads, and the completed scrub clears the request by recording
+//! its time.
+
+use super::transaction::{Tx, retrying, within};
+use super::{Database, SqlContext, Result, on, repositories};
+use trued_model::Millis;
+use trued_model::id::{FileserverId, RepositoryId};
+use std::collections::BTreeMap;
+
+/// The goal that schedules scrubs.
+pub const GOAL: &str = "replicas-scrubbed";
+
+/// The value of `replicas.scrubbed_at` while a requested scrub is pending.
+pub const REQUESTED: Millis = 0;
+
+/// Marks the live and leaving replicas of a repository as due for a scrub. Returns their number.
+///
+/// # Errors
+/// When the database fails.
+pub async fn request(db: &Database, id: RepositoryId) -> Result<u64> {
+    retrying!(try_request(db, id).await)
+}
+
+async fn try_request(db: &Database, id: RepositoryId) -> Result<u64> {
+    let context = "requesting a scrub";
+    let mut tx = Tx::begin(db).await?;
+    repositories::lock(&mut tx, id).await?;
+    let replicas = within!(&mut tx, c => sqlx::query(
+        "/* scrubs::request */ UPDATE replicas SET scrubbed_at = $2 \
+          WHERE repository_id = $1 AND state IN ('live', 'leaving')",
+    )
+    .bind(id).bind(REQUESTED).execute(c).await.map(|result| result.rows_affected()))
+    .sql_context(context)?;
+    // The finding of an earlier scrub may still be open. The next evaluation would count that scrub
+    // as ineffective and back off.
+    within!(&mut tx, c => sqlx::query(
+        "/* scrubs::clear_backoff */ UPDATE findings SET state = 'waiting', deferral = NULL, repaired_at = NULL, \
+           tries = 0, ineffective = 0, next_at = (SELECT now FROM clock) \
+          WHERE repository_id = $1 AND goal = $2 AND state IN ('waiting', 'stuck') \
+            AND repair IS NOT NULL AND ripe_at IS NULL",
+    )
+    .bind(id).bind(GOAL).execute(c).await.map(drop))
+    .sql_context(context)?;
+    tx.commit().await?;
+    Ok(replicas)
+}
+
+/// Returns the time of each replica's last scrub, or [`REQUESTED`]. Omits replicas that were never
+/// scrubbed.
+///
+/// # Errors
+/// When the database fails.
+pub async fn times(db: &Database, id: RepositoryId) -> Result<BTreeMap<FileserverId, Millis>> {
+    let rows: Vec<(FileserverId, Millis)> = on!(db, p => sqlx::query_as(
+        "/* scrubs::times */ SELECT fileserver_id, scrubbed_at FROM replicas \
+          WHERE repository_id = $1 AND scrubbed_at IS NOT NULL",
+    )
+    .bind(id).fetch_all(p).await)
+    .sql_context("reading scrub times")?;
+    Ok(rows.into_iter().collect())
+}

@@ -1,0 +1,180 @@
+//! Database tests. Each runs on SQLite, and on PostgreSQL if `TRUED_TEST_POSTGRES_URL` is set.
+
+use super::testing::postgres;
+use super::{Database, fileservers, repositories};
+use trued_model::Millis;
+use trued_model::checksum::Checksum;
+use trued_model::finding::{Violation, PlanHints, Subject};
+use trued_model::fleet::{ObjectFormat, Repository};
+use trued_model::goal::SubjectKind;
+use trued_model::grant::{Component, Role};
+use trued_model::id::{FileserverId, RepositoryId};
+use base64::Engine as _;
+
+mod attempts;
+mod row_limit;
+mod circuit_breakers;
+mod dashboards;
+mod drains;
+mod findings;
+mod floods;
+mod history;
+mod inventory;
+mod migrating;
+mod catalog;
+mod pushes;
+mod rebuild;
+mod removals;
+mod replicas;
+mod routing;
+mod synthetic_fleet;
+mod statements;
+mod overrides;
+mod candidates;
+mod concurrency;
+mod operator_actions;
+
+/// Runs a test body on each available engine.
+macro_rules! on_each_engine {
+    ($(async fn $name:ident($db:ident) $body:block)+) => { $(
+        mod $name {
+            use super::*;
+
+            async fn body($db: &$crate::Database) $body
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn on_sqlite() {
+                let scratch = $crate::scratch::ScratchDatabase::sqlite().await.expect("a scratch database");
+                body(scratch.database()).await;
+                scratch.close().await;
+            }
+
+            #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn on_postgres() {
+                let Some(scratch) = $crate::testing::postgres().await else { return };
+                body(scratch.database()).await;
+                scratch.close().await;
+            }
+        }
+    )+ };
+}
+pub(super) use on_each_engine;
+
+
+
+fn component(name: &str, byte: u8) -> Component {
+    let public_key = base64::engine::general_purpose::STANDARD.encode([byte; 32]);
+    Component { id: name.to_owned(), name: name.to_owned(), role: Role::Agent, public_key }
+}
+
+/// Adds online, countable fileservers, each in its own rack.
+async fn fileservers(db: &Database, count: u8) -> Vec<FileserverId> {
+    let mut ids = Vec::new();
+    for number in 1..=count {
+        let name = format!("fs{number}");
+        let (rack, component) = (format!("rack{number}"), component(&name, number));
+        let id = fileservers::add(db, &name, &rack, "http://127.0.0.1:1", &component).await;
+        ids.push(id.expect("a new fileserver"));
+    }
+    let verdicts: Vec<_> = ids.iter().map(|&id| online(id)).collect();
+    fileservers::record_assessments(db, &verdicts).await.expect("verdicts");
+    ids
+}
+
+fn online(id: FileserverId) -> fileservers::HealthAssessment {
+    fileservers::HealthAssessment {
+        id,
+        health: trued_model::fleet::Health::Online,
+        health_since: 1,
+        offline_ms: 0,
+        counts: true,
+        empty_since: None,
+    }
+}
+
+fn test_checksum(byte: u8) -> Checksum {
+    Checksum { key: 1, sum: [byte; 32] }
+}
+
+/// Creates a repository with healthy replicas on these fileservers, at version 1 with the test
+/// checksum for byte 1.
+async fn repository(db: &Database, name: &str, replication_factor: u32, on: &[FileserverId]) -> Repository {
+    let import =
+        repositories::plan_import(db, name, ObjectFormat::Sha1, replication_factor, 10, on).await.expect("a plan");
+    let holders: Vec<_> = on.iter().map(|&id| (id, 100)).collect();
+    repositories::finish_import(db, import.id, &test_checksum(1), &holders).await.expect("an import")
+}
+
+fn violation(subject: Subject, priority: i32) -> Violation {
+    let evidence = serde_json::json!({ "countable": 2, "ratio": 0.5, "name": "ü\"x" });
+    let serde_json::Value::Object(evidence) = evidence else { unreachable!() };
+    Violation {
+        subject,
+        priority,
+        reason: Some("two of three".to_owned()),
+        hints: PlanHints::default(),
+        evidence,
+    }
+}
+
+fn repository_rows(ids: impl IntoIterator<Item = i64>) -> Vec<Violation> {
+    ids.into_iter().map(|id| violation(Subject::Repository(RepositoryId(id)), 100)).collect()
+}
+
+fn merge_target(name: &str, began_at: Millis) -> super::findings::MergeParams {
+    super::findings::MergeParams {
+        goal: name.to_owned(),
+        digest: "d".to_owned(),
+        subject: SubjectKind::Repository,
+        repair: Some("re-replicate".to_owned()),
+        last_replicas: false,
+        began_at,
+        lag_ms: 0,
+        backoff_ms: vec![0, 60_000],
+        stuck_after: 3,
+        required_evaluations: 1,
+        breaker: None,
+        removes_replicas: false,
+        max_findings: 500_000,
+    }
+}
+
+/// Merges `rows` as an evaluation that starts now.
+async fn evaluate(db: &Database, name: &str, rows: &[Violation]) -> super::findings::MergeSummary {
+    let now = db.now().await.expect("the clock");
+    merge(db, merge_target(name, now), rows).await
+}
+
+async fn merge(
+    db: &Database,
+    into: super::findings::MergeParams,
+    rows: &[Violation],
+) -> super::findings::MergeSummary {
+    let mut merge = super::findings::FindingMerge::begin(db, into).await.expect("a merge");
+    for chunk in rows.chunks(1_000) {
+        merge.add(chunk).await.expect("rows");
+    }
+    merge.finish(5).await.expect("merged")
+}
+
+/// Runs a parameterless query that returns one integer.
+async fn query_i64(db: &Database, text: &'static str) -> i64 {
+    super::on!(db, p => sqlx::query_scalar(text).fetch_one(p).await).expect("a number")
+}
+
+/// Executes raw SQL to set up a state that the database API cannot.
+async fn execute(db: &Database, text: &'static str) {
+    super::on_writer!(db, p => sqlx::query(text).execute(p).await.map(drop)).expect("made");
+}
+
+/// Waits until the database clock advances, so that later timestamps are strictly greater.
+async fn next_tick(db: &Database) -> Millis {
+    let before = db.now().await.expect("the clock");
+    loop {
+        let now = db.now().await.expect("the clock");
+        if now > before {
+            return now;
+        }
+        tokio::task::yield_now().await;
+    }
+}

@@ -1,0 +1,264 @@
+//! Tests of drains, lost fileservers, replaced disks and maintenance leases.
+
+use super::{evaluate, fileservers, execute, query_i64, on_each_engine, online, repository, repository_rows};
+use crate::fileservers as room;
+use crate::{Database, Pools, drains, repositories, maintenance_leases};
+use trued_model::fleet::{Health, Intent};
+use trued_model::id::{FileserverId, RepositoryId};
+use std::time::Duration;
+use tokio::task::JoinSet;
+
+const HOUR: i64 = 3_600_000;
+
+async fn request_lease(db: &Database, ids: &[FileserverId]) -> maintenance_leases::StopImpact {
+    maintenance_leases::request(db, ids, HOUR, ("a person", Some("a reboot"))).await.expect("an answer")
+}
+
+async fn goes_offline(db: &Database, id: FileserverId) {
+    let verdict = room::HealthAssessment { health: Health::Offline, ..online(id) };
+    room::record_assessments(db, &[verdict]).await.expect("written");
+}
+
+/// Evacuates a fileserver only if no other is being evacuated.
+async fn evacuate_alone(db: &Database, id: FileserverId) -> bool {
+    let decide =
+        |leaving: &[FileserverId], _: &drains::EvacuationTotals| if leaving.len() == 1 { Ok(()) } else { Err(()) };
+    drains::evacuate(db, &[id], false, true, decide).await.expect("decided").is_ok()
+}
+
+/// Counts the repositories that would lose their write quorum if every fileserver with a
+/// maintenance lease stopped.
+const BELOW_QUORUM: &str = "SELECT count(*) FROM repositories p WHERE (SELECT count(*) FROM replicas r \
+    WHERE r.repository_id = p.id AND r.in_sync AND r.fileserver_id NOT IN (SELECT fileserver_id FROM stops)) < p.seats / 2 + 1";
+
+on_each_engine! {
+    async fn concurrent_lease_requests_preserve_quorum(db) {
+        let on = fileservers(db, 12).await;
+        for n in 0..12 {
+            let hosts = [on[n], on[(n + 1) % 12], on[(n + 5) % 12]];
+            repository(db, &format!("r{n}"), 3, &hosts).await;
+        }
+        let mut requests = JoinSet::new();
+        for n in 0..100 {
+            let (db, id) = (db.clone(), on[n * 7 % 12]);
+            requests.spawn(async move { request_lease(&db, &[id]).await });
+        }
+        let responses = requests.join_all().await;
+        assert_eq!(query_i64(db, BELOW_QUORUM).await, 0);
+        let granted = responses.iter().filter(|one| one.until.is_some()).count();
+        assert!(granted > 0 && granted < 100, "{granted} of 100");
+        assert!(responses.iter().all(|one| one.until.is_some() == (one.below_quorum == 0)));
+    }
+
+    async fn lease_response_counts_repositories_at_risk(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "three", 3, &on[..3]).await;
+        repository(db, "one", 1, &on[..1]).await;
+        let denied = request_lease(db, &on[..1]).await;
+        assert_eq!((denied.repositories, denied.below_quorum, denied.at_quorum, denied.until), (2, 1, 1, None), "the fileserver has a repository's only replica");
+        let granted = request_lease(db, &on[1..2]).await;
+        assert_eq!((granted.repositories, granted.below_quorum, granted.at_quorum), (1, 0, 1));
+        let second = request_lease(db, &on[2..3]).await;
+        assert_eq!((second.below_quorum, second.reserved.as_slice()), (1, &on[1..2]), "existing leases are visible");
+        maintenance_leases::release(db, &on[1..2]).await.expect("released");
+        assert_eq!(request_lease(db, &on[2..3]).await.below_quorum, 0);
+        execute(db, "UPDATE stops SET until = 1").await;
+        assert_eq!(request_lease(db, &on[1..2]).await.below_quorum, 0, "the lease expires");
+    }
+
+    async fn concurrent_evacuations_account_for_each_other(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "r", 3, &on[..3]).await;
+        let (one, two) = tokio::join!(evacuate_alone(db, on[0]), evacuate_alone(db, on[1]));
+        assert!(one != two, "exactly one evacuation is rejected");
+        assert_eq!(drains::all(db).await.expect("drains").len(), 1);
+    }
+
+    async fn evacuation_sums_only_under_replicated_repositories(db) {
+        let on = fileservers(db, 5).await;
+        repository(db, "both", 3, &on[..3]).await;
+        repository(db, "spare", 2, &on[2..5]).await;
+        let decide = |leaving: &[FileserverId], sums: &drains::EvacuationTotals| Err::<(), _>((leaving.to_vec(), sums.clone()));
+        let (leaving, sums) = drains::evacuate(db, &on[1..3], false, true, decide).await.expect("decided").unwrap_err();
+        assert_eq!(leaving, on[1..3]);
+        assert_eq!((sums.repositories, sums.max_replication_factor, sums.bytes, sums.unique_bytes, sums.largest_bytes), (1, 3, 200, 100, 100));
+        assert!(drains::all(db).await.expect("drains").is_empty(), "a rejection changes nothing");
+    }
+
+    async fn drain_progress_is_recorded_until_cancelled(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "r", 3, &on[..3]).await;
+        assert!(evacuate_alone(db, on[0]).await);
+        let begun = drains::all(db).await.expect("drains").remove(0);
+        assert_eq!((begun.replicas, begun.left, begun.working), (1, 1, false));
+        assert_eq!(drains::record_progress(db).await.expect("noted"), 0, "no progress to record");
+        execute(db, "DELETE FROM replicas WHERE fileserver_id = 1").await;
+        assert_eq!(drains::record_progress(db).await.expect("noted"), 1);
+        let empty = drains::all(db).await.expect("drains").remove(0);
+        assert!((empty.replicas, empty.left) == (1, 0) && empty.moved_at >= begun.moved_at);
+        room::set_intent(db, on[0], Intent::Serve).await.expect("set");
+        assert!(drains::all(db).await.expect("drains").is_empty());
+        assert_eq!(query_i64(db, "SELECT count(*) FROM fileservers WHERE drain_since IS NOT NULL").await, 0);
+    }
+
+    async fn large_drain_uses_stored_counter(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "r", 3, &on[..3]).await;
+        assert!(evacuate_alone(db, on[0]).await);
+        assert_eq!(drains::approximate_replica_count(db, on[0]).await.expect("looked"), None);
+        // An exact count would return 1.
+        execute(db, "UPDATE counters SET value = 20000 WHERE name = 'replicas@1'").await;
+        assert_eq!(drains::approximate_replica_count(db, on[0]).await.expect("looked"), Some(20_000));
+        assert_eq!(drains::record_progress(db).await.expect("noted"), 1);
+        assert_eq!(drains::all(db).await.expect("drains")[0].left, 20_000);
+    }
+
+    async fn failing_repairs_are_blockers_with_last_error(db) {
+        let on = fileservers(db, 4).await;
+        let id = repository(db, "r", 3, &on[..3]).await.id;
+        evaluate(db, "g", &repository_rows([id.0])).await;
+        assert!(drains::blockers(db, on[0], 9).await.expect("looked").is_empty(), "a ready finding is not a blocker");
+        execute(db, "UPDATE findings SET state = 'waiting', tries = 2").await;
+        execute(db, "INSERT INTO attempt_history (id, finding_id, goal, subject, repair, step, number, outcome, plan, bytes, epoch, \
+                                               queued_at, finished_at, message) \
+                  SELECT n.i, f.id, f.goal, f.subject, 're-replicate', 'replicate', n.i, n.outcome, '{}', 0, 1, 1, n.i, n.said \
+                    FROM findings f CROSS JOIN (SELECT 1 AS i, 'failed' AS outcome, 'no route' AS said \
+                                                UNION ALL SELECT 2, 'failed', 'the disk is full' \
+                                                UNION ALL SELECT 3, 'stale', 'a push came') n").await;
+        let found = drains::blockers(db, on[0], 9).await.expect("looked");
+        assert_eq!((found.len(), found[0].failure.as_deref()), (1, Some("the disk is full")));
+        assert!(drains::blockers(db, on[3], 9).await.expect("looked").is_empty(), "the repository has no replica there");
+        execute(db, "DELETE FROM attempt_history").await;
+        let found = drains::blockers(db, on[0], 9).await.expect("looked");
+        assert_eq!(found[0].failure.as_deref(), Some(""), "the error message was pruned");
+    }
+
+    async fn lost_replica_is_deleted_only_when_replicated_elsewhere(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "kept", 3, &on[..3]).await;
+        repository(db, "last", 1, &on[..1]).await;
+        goes_offline(db, on[0]).await;
+        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (0, None), "only two of three replicas exist elsewhere");
+        // Add a third replica elsewhere, first out of sync and then healthy.
+        execute(db, "INSERT INTO replicas (repository_id, fileserver_id, state, state_since, in_sync, verified_at) \
+                  VALUES (1, 4, 'live', 1, FALSE, 1)").await;
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked").0, 0, "one replica is out of sync");
+        execute(db, "UPDATE replicas SET in_sync = TRUE, verified_at = 1").await;
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked").0, 1);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE fileserver_id = 1").await, 1, "the last replica's row is never deleted");
+        assert!(drains::all(db).await.expect("drains")[0].lost_at.is_some());
+    }
+
+    async fn lost_replicas_of_removed_repositories_are_deleted(db) {
+        let on = fileservers(db, 3).await;
+        let both = repository(db, "both", 3, &on[..2]).await;
+        let one = repository(db, "one", 1, &on[..1]).await;
+        for id in [both.id, one.id] {
+            repositories::remove(db, id).await.expect("removed");
+        }
+        execute(db, "UPDATE repositories SET removed_at = 7").await;
+        goes_offline(db, on[0]).await;
+        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (2, None));
+        assert_eq!(drains::count_removed(db, on[0]).await.expect("counted"), 0);
+        assert_eq!(drains::count_removed(db, on[1]).await.expect("counted"), 1, "it can still be undeleted from this fileserver");
+        assert_eq!(query_i64(db, "SELECT count(*) FROM repositories").await, 1);
+        assert_eq!(query_i64(db, "SELECT removed_at FROM tombstones WHERE name = 'one'").await, 7);
+    }
+
+    async fn replicas_of_two_lost_fileservers_are_deleted_together(db) {
+        let on = fileservers(db, 5).await;
+        repository(db, "r", 3, &on).await;
+        execute(db, "UPDATE replicas SET verified_at = 1").await;
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (0, None), "no fileserver is lost");
+        for id in &on[..2] {
+            goes_offline(db, *id).await;
+        }
+        drains::evacuate(db, &on[..2], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked"), (2, None));
+    }
+
+    async fn lost_fileserver_that_responds_keeps_its_rows(db) {
+        let on = fileservers(db, 4).await;
+        repository(db, "r", 3, &on[..3]).await;
+        execute(db, "INSERT INTO replicas (repository_id, fileserver_id, state, state_since, in_sync, verified_at) \
+                  VALUES (1, 4, 'live', 1, TRUE, 1)").await;
+        execute(db, "UPDATE replicas SET verified_at = 1").await;
+        drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
+        assert_eq!(drains::delete_lost_replicas(db, RepositoryId(0)).await.expect("looked").0, 0);
+    }
+
+    // Case 2: the database listed replicas as present on a disk that had been replaced by an empty
+    // one.
+    async fn accepting_empty_root_marks_replicas_out_of_sync(db) {
+        let on = fileservers(db, 3).await;
+        repository(db, "r", 3, &on).await;
+        assert!(drains::accept_empty(db, on[0]).await.is_err(), "the root has not changed");
+        execute(db, "UPDATE fileservers SET root_id = 'old', seen_root_id = 'new', empty_since = 5, compared_start_id = 's' WHERE id = 1").await;
+        assert_eq!(drains::accept_empty(db, on[0]).await.expect("accepted"), 1);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE fileserver_id = 1 AND checksum IS NULL AND NOT in_sync \
+                                  AND out_of_sync_since IS NOT NULL").await, 1);
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync").await, 2, "the other replicas are unchanged");
+        let now = room::all(db).await.expect("fileservers").remove(0);
+        assert_eq!((now.root_id.as_deref(), now.empty_since, now.compared_start_id), (Some("new"), None, None));
+    }
+
+    async fn undelete_ignores_replicas_on_accepted_empty_root(db) {
+        let on = fileservers(db, 3).await;
+        let gone = repository(db, "gone", 1, &on[..1]).await.id;
+        let kept = repository(db, "kept", 2, &on[..2]).await.id;
+        for id in [gone, kept] {
+            repositories::remove(db, id).await.expect("removed");
+        }
+        execute(db, "UPDATE fileservers SET root_id = 'old', seen_root_id = 'new', empty_since = 5 WHERE id = 1").await;
+        drains::accept_empty(db, on[0]).await.expect("accepted");
+        assert!(repositories::undelete(db, gone, "gone").await.is_err(), "no healthy replica remains");
+        repositories::undelete(db, kept, "kept").await.expect("back");
+        assert_eq!(query_i64(db, "SELECT count(*) FROM replicas WHERE in_sync AND fileserver_id = 1").await, 0);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_updates_are_not_blocked_by_replica_counts() {
+    let Some(scratch) = crate::testing::postgres().await else { return };
+    let db = scratch.database();
+    let on = fileservers(db, 4).await;
+    repository(db, "r", 3, &on[..3]).await;
+    let Pools::Postgres(server) = db.pools() else { panic!("expected PostgreSQL") };
+    // This lock blocks the counting queries.
+    let mut holder = server.pool().begin().await.expect("a transaction");
+    sqlx::query("LOCK TABLE replicas IN ACCESS EXCLUSIVE MODE").execute(&mut *holder).await.expect("locked");
+    let others = async {
+        let waits = "SELECT count(*) FROM pg_locks WHERE NOT granted AND relation = to_regclass('replicas') \
+                        AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+        while query_i64(db, waits).await < 2 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+        let update = goes_offline(db, on[3]);
+        tokio::time::timeout(Duration::from_secs(5), update).await.expect("the health update is not blocked");
+        holder.commit().await.expect("committed");
+    };
+    let (leaves, may_stop, ()) = tokio::join!(evacuate_alone(db, on[0]), request_lease(db, &on[..1]), others);
+    assert!(leaves && may_stop.until.is_some());
+    scratch.close().await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn checking_lost_replicas_takes_no_locks() {
+    let Some(scratch) = crate::testing::postgres().await else { return };
+    let db = scratch.database();
+    let on = fileservers(db, 4).await;
+    repository(db, "r", 3, &on[..3]).await;
+    goes_offline(db, on[0]).await;
+    drains::evacuate(db, &[on[0]], true, true, |_, _| Ok::<_, ()>(())).await.expect("decided").unwrap();
+    let Pools::Postgres(server) = db.pools() else { panic!("expected PostgreSQL") };
+    // Hold the lock that closing a push takes.
+    let mut holder = server.pool().begin().await.expect("a transaction");
+    sqlx::query("SELECT id FROM repositories FOR UPDATE").execute(&mut *holder).await.expect("locked");
+    let check = drains::delete_lost_replicas(db, RepositoryId(0));
+    let result = tokio::time::timeout(Duration::from_secs(5), check).await.expect("the check is not blocked");
+    assert_eq!(result.expect("looked"), (0, None));
+    holder.rollback().await.expect("rolled back");
+    scratch.close().await;
+}

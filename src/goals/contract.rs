@@ -1,0 +1,404 @@
+//! The column contract of goal queries, and the conversion of a row to an [`Violation`].
+//!
+//! Column names and types are checked when a goal is loaded. Values are checked per row, and errors
+//! name the row and column. Text is truncated and numbers are range-checked. Duplicate subjects are
+//! not detected here, because that would require all subjects in memory. The merge rejects them in
+//! SQL.
+
+use super::sqlstate::{self, COLUMN, COLUMNS, DATATYPE, DUPLICATE, NULL, VALUE};
+use super::diagnostic::nearest;
+use trued_model::humanize::format_list;
+use trued_model::finding::{Violation, PlanHints, Subject};
+use trued_model::goal::SubjectKind;
+use trued_model::id::{FileserverId, RepositoryId};
+use serde_json::{Map, Value};
+
+/// Maximum number of columns. A row is meant to be a readable summary.
+const MAX_COLUMNS: usize = 64;
+/// Maximum number of columns listed in an error.
+const MAX_LISTED_COLUMNS: usize = 12;
+/// Maximum length of a reason, in characters.
+const MAX_REASON: usize = 300;
+/// Maximum length of a text value in the evidence, in characters.
+const MAX_EVIDENCE: usize = 2_000;
+/// Maximum length of a key in bytes. Keys are part of a unique index.
+const MAX_KEY: usize = 500;
+/// Priority of a row that does not specify one.
+const DEFAULT_PRIORITY: i32 = 100;
+
+/// Hint on converting a number to text.
+const TEXT_CONVERSION_HINT: &str = "concatenate with ||, put arithmetic in parentheses, and convert numbers with CAST(x AS TEXT)";
+
+/// The column types that the contract distinguishes.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ColumnType {
+    /// Any numeric type that can hold an integer.
+    Number,
+    /// Any text type.
+    Text,
+    /// Not known until a row is read.
+    Unknown,
+    /// Any other type, with the engine's name for it.
+    Other(String),
+}
+
+/// A result column of a query.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Column {
+    /// Column name.
+    pub name: String,
+    /// Column type.
+    pub kind: ColumnType,
+}
+
+/// Returns the columns that identify a subject of the given kind.
+#[must_use]
+pub const fn subject_columns(kind: SubjectKind) -> &'static [&'static str] {
+    match kind {
+        SubjectKind::Repository => &["repository_id"],
+        SubjectKind::Replica => &["repository_id", "fileserver_id"],
+        SubjectKind::Fileserver => &["fileserver_id"],
+        SubjectKind::Key => &["key"],
+    }
+}
+
+/// The subject column for databases that do not know the fleet's repository IDs.
+pub const BY_NAME_COLUMNS: [&str; 1] = ["repository_name"];
+
+const OPTIONAL_COLUMNS: [(&str, ColumnType); 6] = [
+    ("priority", ColumnType::Number),
+    ("reason", ColumnType::Text),
+    ("source_id", ColumnType::Number),
+    ("destination_id", ColumnType::Number),
+    ("bytes", ColumnType::Number),
+    ("path", ColumnType::Text),
+];
+
+/// Checks a query's columns against the contract.
+///
+/// # Errors
+/// Returns the message and, if available, the word that locates the error in the query.
+pub fn check(kind: SubjectKind, columns: &[Column]) -> Result<(), (String, Option<String>)> {
+    check_subject(kind, subject_columns(kind), columns)
+}
+
+/// Like [`check`], with explicit subject columns.
+///
+/// # Errors
+/// See [`check`].
+pub fn check_subject(
+    kind: SubjectKind,
+    subject: &[&str],
+    columns: &[Column],
+) -> Result<(), (String, Option<String>)> {
+    if columns.len() > MAX_COLUMNS {
+        let message = format!("{} columns exceed the limit of {MAX_COLUMNS}", columns.len());
+        return Err((sqlstate::said(&message, COLUMNS, "return only the columns that operators need"), None));
+    }
+    for (index, column) in columns.iter().enumerate() {
+        if columns.iter().take(index).any(|other| other.name == column.name) {
+            let message = format!("duplicate column \"{}\"", column.name);
+            let hint = format!("rename one with `AS other_{}`", column.name);
+            return Err((sqlstate::said(&message, DUPLICATE, &hint), Some(column.name.clone())));
+        }
+    }
+    let text_subject = kind == SubjectKind::Key || subject == BY_NAME_COLUMNS;
+    for name in subject {
+        require_column(kind, name, columns)?;
+        check_type(columns, name, if text_subject { &ColumnType::Text } else { &ColumnType::Number })?;
+    }
+    for (name, kind) in &OPTIONAL_COLUMNS {
+        check_type(columns, name, kind)?;
+        check_misspelling(columns, name)?;
+    }
+    Ok(())
+}
+
+fn require_column(kind: SubjectKind, name: &str, columns: &[Column]) -> Result<(), (String, Option<String>)> {
+    if columns.iter().any(|column| column.name == name) {
+        return Ok(());
+    }
+    let near = nearest(name, columns.iter().map(|column| column.name.as_str()));
+    let detail = near.map_or_else(
+        || missing_column_hint(kind, name, columns),
+        |near| format!("; column \"{near}\": did you mean \"{name}\"?"),
+    );
+    // With only one of a replica's two columns, the goal may have the wrong subject kind.
+    let other = match kind {
+        SubjectKind::Replica
+            if columns.iter().any(|column| subject_columns(kind).contains(&column.name.as_str())) =>
+        {
+            let other = if name == "fileserver_id" { "repository" } else { "fileserver" };
+            format!(" (if each row is a {other}, write `subject: {other}`)")
+        }
+        _ => String::new(),
+    };
+    let message = format!("column \"{name}\" is missing");
+    let hint = format!("a {kind} goal must return this column{detail}{other}");
+    Err((sqlstate::said(&message, COLUMN, &hint), near.map(str::to_owned)))
+}
+
+/// Builds a hint that lists the returned columns and suggests an alias.
+fn missing_column_hint(kind: SubjectKind, name: &str, columns: &[Column]) -> String {
+    let plain = if name == "key" { "name" } else { "id" };
+    let has = |expected: &str| columns.iter().any(|column| column.name == expected);
+    // A table with a `name` column also has an `id`.
+    let is_named = matches!(kind, SubjectKind::Repository | SubjectKind::Fileserver)
+        && subject_columns(kind).contains(&name)
+        && has("name");
+    // SQLite names the column after the expression, PostgreSQL after the function.
+    let is_count = |column: &Column| {
+        let called = column.name.to_lowercase();
+        called == "count" || called.starts_with("count(")
+    };
+    let example = if has(plain) || is_named {
+        format!("; write `{plain} AS {name}`")
+    } else if columns.iter().all(is_count) {
+        format!("; return one row per {kind} instead of a count")
+    } else {
+        String::new()
+    };
+    let all: Vec<_> = columns.iter().map(|column| column.name.as_str()).collect();
+    format!("{example} (the query returns {})", format_list(&all, MAX_LISTED_COLUMNS))
+}
+
+fn check_type(columns: &[Column], name: &str, expected: &ColumnType) -> Result<(), (String, Option<String>)> {
+    let Some(column) = columns.iter().find(|column| column.name == name) else { return Ok(()) };
+    if column.kind == *expected || column.kind == ColumnType::Unknown {
+        return Ok(());
+    }
+    // The query probably selected the name instead of the ID.
+    let is_id = matches!(name, "repository_id" | "fileserver_id") && column.kind == ColumnType::Text;
+    let hint = match expected {
+        _ if is_id => format!("write `id AS {name}`"),
+        ColumnType::Text => TEXT_CONVERSION_HINT.to_owned(),
+        _ => format!("change its type, or rename the column with `AS other_{name}`"),
+    };
+    let (found, expected) = (describe_type(&column.kind), describe_type(expected));
+    let message = format!("column \"{name}\" is {found} and must be {expected}");
+    Err((sqlstate::said(&message, DATATYPE, &hint), Some(name.to_owned())))
+}
+
+fn describe_type(kind: &ColumnType) -> String {
+    match kind {
+        ColumnType::Number => "a number".to_owned(),
+        ColumnType::Text => "text".to_owned(),
+        ColumnType::Unknown => "unknown".to_owned(),
+        ColumnType::Other(name) => name.clone(),
+    }
+}
+
+/// Rejects near misses of an optional column, which would otherwise silently become evidence.
+fn check_misspelling(columns: &[Column], name: &str) -> Result<(), (String, Option<String>)> {
+    if columns.iter().any(|column| column.name == name) {
+        return Ok(());
+    }
+    match columns.iter().find(|column| strsim::osa_distance(&column.name, name) == 1) {
+        Some(column) => {
+            let message = format!("unrecognized column \"{}\"", column.name);
+            let hint = format!("did you mean \"{name}\"?");
+            Err((sqlstate::said(&message, COLUMN, &hint), Some(column.name.clone())))
+        }
+        None => Ok(()),
+    }
+}
+
+/// The values of one row, with their column names.
+pub type Cells<'a> = Vec<(&'a str, Value)>;
+
+/// Converts a row to a violation. `row` counts from 1.
+///
+/// # Errors
+/// Returns a message that names the row and column, and the column name for locating it in the
+/// query.
+pub fn parse_row(kind: SubjectKind, row: u64, mut cells: Cells<'_>) -> Result<Violation, (String, String)> {
+    let subject = subject(kind, row, &mut cells)?;
+    let priority = integer_value(row, "priority", take(&mut cells, "priority"))?;
+    let priority = priority.unwrap_or(DEFAULT_PRIORITY.into());
+    let priority =
+        i32::try_from(priority).ok().filter(|priority| (0..=999).contains(priority)).ok_or_else(|| {
+            let problem = format!("is {priority}, not between 0 and 999");
+            column_error(row, "priority", &problem, VALUE, "higher priorities run first, and the default is 100")
+        })?;
+    let reason = text(row, "reason", take(&mut cells, "reason"))?.map(|reason| truncate(reason, MAX_REASON));
+    let hints = PlanHints {
+        source_id: integer_value(row, "source_id", take(&mut cells, "source_id"))?.map(FileserverId),
+        destination_id: integer_value(row, "destination_id", take(&mut cells, "destination_id"))?.map(FileserverId),
+        bytes: integer_value(row, "bytes", take(&mut cells, "bytes"))?,
+        path: text(row, "path", take(&mut cells, "path"))?,
+    };
+    let mut evidence = Map::new();
+    for (name, mut value) in cells {
+        if let Value::String(text) = &mut value {
+            *text = truncate(std::mem::take(text), MAX_EVIDENCE);
+        }
+        evidence.insert(name.to_owned(), value);
+    }
+    Ok(Violation { subject, priority, reason, hints, evidence })
+}
+
+fn take(cells: &mut Cells<'_>, name: &str) -> Option<Value> {
+    cells.iter().position(|(own, _)| *own == name).map(|at| cells.swap_remove(at).1)
+}
+
+/// Builds an error for one column of a row. Returns the message and the column name.
+fn column_error(row: u64, name: &str, problem: &str, code: &str, hint: &str) -> (String, String) {
+    (sqlstate::said(&format!("row {row}: column \"{name}\" {problem}"), code, hint), name.to_owned())
+}
+
+fn null_subject_error(row: u64, name: &str) -> (String, String) {
+    let hint = "exclude such rows with WHERE … IS NOT NULL or an inner JOIN";
+    column_error(row, name, "is NULL or missing", NULL, hint)
+}
+
+fn subject(kind: SubjectKind, row: u64, cells: &mut Cells<'_>) -> Result<Subject, (String, String)> {
+    let mut id = |name: &str| integer_value(row, name, take(cells, name))?.ok_or_else(|| null_subject_error(row, name));
+    Ok(match kind {
+        SubjectKind::Repository => Subject::Repository(RepositoryId(id("repository_id")?)),
+        SubjectKind::Replica => {
+            Subject::Replica(RepositoryId(id("repository_id")?), FileserverId(id("fileserver_id")?))
+        }
+        SubjectKind::Fileserver => Subject::Fileserver(FileserverId(id("fileserver_id")?)),
+        SubjectKind::Key => {
+            let key = text(row, "key", take(cells, "key"))?.ok_or_else(|| null_subject_error(row, "key"))?;
+            if key.is_empty() || key.len() > MAX_KEY {
+                let problem = format!("is empty or longer than {MAX_KEY} bytes");
+                return Err(column_error(row, "key", &problem, VALUE, "return a short name"));
+            }
+            Subject::Key(key)
+        }
+    })
+}
+
+fn integer_value(row: u64, name: &str, value: Option<Value>) -> Result<Option<i64>, (String, String)> {
+    let Some(value) = value.filter(|value| !value.is_null()) else { return Ok(None) };
+    let number = value.as_i64().or_else(|| integral_float(&value));
+    number.map(Some).ok_or_else(|| {
+        let problem = format!("is {value} and must be an integer");
+        column_error(row, name, &problem, DATATYPE, "convert it with CAST(x AS BIGINT)")
+    })
+}
+
+/// Converts an integral float, such as the 3.0 that engines return for sums.
+#[allow(clippy::cast_possible_truncation, reason = "the range is checked first")]
+fn integral_float(value: &Value) -> Option<i64> {
+    let number = value.as_f64()?;
+    (number.fract() == 0.0 && number.abs() < 9.0e15).then_some(number as i64)
+}
+
+fn text(row: u64, name: &str, value: Option<Value>) -> Result<Option<String>, (String, String)> {
+    match value {
+        None | Some(Value::Null) => Ok(None),
+        Some(Value::String(text)) => Ok(Some(text)),
+        Some(value) => Err(column_error(row, name, &format!("is {value} and must be text"), DATATYPE, TEXT_CONVERSION_HINT)),
+    }
+}
+
+fn truncate(text: String, max_chars: usize) -> String {
+    if text.len() <= max_chars {
+        return text;
+    }
+    match text.char_indices().nth(max_chars) {
+        Some((at, _)) => format!("{}…", &text[..at]),
+        None => text,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use serde_json::json;
+
+    fn columns(names: &[(&str, ColumnType)]) -> Vec<Column> {
+        names.iter().map(|(name, kind)| Column { name: (*name).to_owned(), kind: kind.clone() }).collect()
+    }
+
+    fn row(value: &Value) -> Cells<'_> {
+        value.as_object().unwrap().iter().map(|(name, value)| (name.as_str(), value.clone())).collect()
+    }
+
+    #[test]
+    fn requires_subject_columns_of_correct_type() {
+        let ok = columns(&[("repository_id", ColumnType::Number), ("priority", ColumnType::Unknown), ("x", ColumnType::Text)]);
+        assert_eq!(check(SubjectKind::Repository, &ok), Ok(()));
+        let near = check(SubjectKind::Repository, &columns(&[("repo_id", ColumnType::Number)])).unwrap_err();
+        assert!(near.0.contains("did you mean \"repository_id\"?"), "{}", near.0);
+        assert_eq!(near.1.as_deref(), Some("repo_id"));
+        let plain = columns(&[("id", ColumnType::Number), ("name", ColumnType::Text)]);
+        let plain = check(SubjectKind::Repository, &plain).unwrap_err().0;
+        assert!(plain.ends_with("; write `id AS repository_id` (the query returns id, name)"), "{plain}");
+        let other = check(SubjectKind::Key, &columns(&[("zorkmid", ColumnType::Text)])).unwrap_err().0;
+        assert!(other.ends_with("must return this column (the query returns zorkmid)"), "{other}");
+        let named = columns(&[("name", ColumnType::Text), ("bytes", ColumnType::Number)]);
+        let named = check(SubjectKind::Repository, &named).unwrap_err().0;
+        assert!(named.ends_with("; write `id AS repository_id` (the query returns name, bytes)"), "{named}");
+        for name in ["count(*)", "count"] {
+            let count = check(SubjectKind::Repository, &columns(&[(name, ColumnType::Number)])).unwrap_err().0;
+            assert!(count.contains("; return one row per repository instead of a count"), "{count}");
+        }
+        let text = check(SubjectKind::Repository, &columns(&[("repository_id", ColumnType::Text)])).unwrap_err().0;
+        assert!(
+            text.ends_with("is text and must be a number (42804); write `id AS repository_id`"),
+            "{text}"
+        );
+        for wrong in [
+            columns(&[("repository_id", ColumnType::Text)]),
+            columns(&[("repository_id", ColumnType::Number), ("priority", ColumnType::Text)]),
+            columns(&[("repository_id", ColumnType::Number), ("reason", ColumnType::Number)]),
+            columns(&[("repository_id", ColumnType::Number), ("priorty", ColumnType::Number)]),
+            columns(&[("repository_id", ColumnType::Number), ("x", ColumnType::Text), ("x", ColumnType::Text)]),
+        ] {
+            assert!(check(SubjectKind::Repository, &wrong).is_err(), "{wrong:?}");
+        }
+    }
+
+    #[test]
+    fn extra_columns_become_evidence() {
+        let values =
+            json!({"repository_id": 7, "fileserver_id": 3, "reason": "behind", "bytes": 5.0, "version": 4});
+        let parse_row = parse_row(SubjectKind::Replica, 1, row(&values)).unwrap();
+        assert_eq!(parse_row.subject, Subject::Replica(RepositoryId(7), FileserverId(3)));
+        assert_eq!((parse_row.priority, parse_row.reason.as_deref()), (100, Some("behind")));
+        assert_eq!(parse_row.hints, PlanHints { bytes: Some(5), ..PlanHints::default() });
+        assert_eq!(Value::Object(parse_row.evidence), json!({"version": 4}));
+    }
+
+    #[test]
+    fn errors_name_row_and_column() {
+        for (values, part) in [
+            (json!({"repository_id": null}), "row 4: column \"repository_id\" is NULL or missing"),
+            (json!({}), "row 4: column \"repository_id\" is NULL or missing"),
+            (
+                json!({"repository_id": "7"}),
+                "row 4: column \"repository_id\" is \"7\" and must be an integer",
+            ),
+            (
+                json!({"repository_id": 7, "priority": 1000}),
+                "row 4: column \"priority\" is 1000, not between 0 and 999",
+            ),
+            (json!({"repository_id": 7, "reason": 1}), "row 4: column \"reason\" is 1 and must be text"),
+        ] {
+            let error = parse_row(SubjectKind::Repository, 4, row(&values)).unwrap_err();
+            assert!(error.0.starts_with(part) && error.0.contains(&format!("\"{}\"", error.1)), "{}", error.0);
+        }
+        assert!(parse_row(SubjectKind::Key, 1, row(&json!({"key": "x".repeat(501)}))).is_err());
+    }
+
+    // If a goal could supply a URL, the repair would send requests to it.
+    #[test]
+    fn rejects_url_as_source() {
+        let columns = columns(&[("repository_id", ColumnType::Number), ("source_id", ColumnType::Text)]);
+        assert!(check(SubjectKind::Repository, &columns).is_err());
+        let values = json!({"repository_id": 7, "source_id": "http://169.254.169.254"});
+        let error = parse_row(SubjectKind::Repository, 1, row(&values)).unwrap_err();
+        assert!(error.0.contains("must be an integer"), "{}", error.0);
+    }
+
+    #[test]
+    fn truncates_long_text() {
+        let values = json!({"key": "a", "reason": "ä".repeat(1_000), "more": "b".repeat(9_000)});
+        let parse_row = parse_row(SubjectKind::Key, 1, row(&values)).unwrap();
+        assert_eq!(parse_row.reason.unwrap().chars().count(), 301);
+        assert!(parse_row.evidence["more"].as_str().unwrap().len() < 2_010);
+    }
+}

@@ -1,0 +1,224 @@
+//! Dry runs of goal changes: validates and lints a definition with its query plan, and compares two
+//! versions on live data. Nothing is written.
+
+use super::Goal;
+use super::file;
+use super::library::{self, RepairSubjects};
+use super::lint::{LintWarning, lint};
+use super::session::plan::QueryPlan;
+use super::session::{EvaluationSummary, GoalError, GoalEvaluator};
+use trued_model::Millis;
+use trued_model::finding::{Violation, Subject};
+use trued_model::id::RepositoryId;
+use serde::{Deserialize, Serialize};
+use std::collections::hash_map::DefaultHasher;
+use std::collections::{BTreeMap, HashMap, HashSet};
+use std::hash::{Hash as _, Hasher as _};
+use std::path::Path;
+use tokio::sync::mpsc;
+
+/// Maximum number of rows compared per version. Each row needs a few hundred bytes of memory.
+pub const MAX_COMPARED_ROWS: u64 = 500_000;
+
+/// A definition that parses and was prepared on the database.
+#[derive(Debug, Clone)]
+pub struct CheckedGoal {
+    /// The parsed goal.
+    pub goal: Goal,
+    /// Its query plan.
+    pub plan: QueryPlan,
+    /// Its lint warnings.
+    pub warnings: Vec<LintWarning>,
+}
+
+/// Validates a definition as the library does, fetches its plan and lints it. A variant for the
+/// other engine is rejected.
+///
+/// # Errors
+/// Fails if validation or planning fails.
+pub async fn check(path: &Path, text: &str, source: &GoalEvaluator, repairs: &RepairSubjects) -> Result<CheckedGoal, GoalError> {
+    let engine = source.engine();
+    if let Some((name, Some(other))) = file::stem(path)
+        && other != engine
+    {
+        let (path, other, engine) = (path.display(), other.as_str(), engine.as_str());
+        let message = format!(
+            "{path}: this file is for {other}, but this fleet runs {name}.{engine}.sql or {name}.sql on {engine}"
+        );
+        return Err(GoalError { message, is_definition_error: true, timed_out: false });
+    }
+    let goal = library::check(path, text, source, repairs).await?;
+    let plan = source.plan(&goal).await?;
+    let warnings = lint(&goal, engine, Some(&plan));
+    Ok(CheckedGoal { goal, plan, warnings })
+}
+
+/// The difference between the results of the active and the edited version.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct ResultDiff {
+    /// The value of `:now` for both evaluations.
+    pub now: Millis,
+    /// Row count of the active version, or `None` if there is none or its evaluation failed.
+    pub before: Option<u64>,
+    /// The error of the active version's evaluation. Every row of the edit then counts as added.
+    pub active_error: Option<String>,
+    /// Row count of the edited version.
+    pub after: u64,
+    /// Whether either result exceeded the row limit, which makes the counts approximate.
+    pub truncated: bool,
+    /// Population of the edited version.
+    pub population: Option<i64>,
+    /// Number of subjects that only the edit returns.
+    pub added: u64,
+    /// Number of subjects that only the active version returns.
+    pub removed: u64,
+    /// Number of subjects whose rows differ.
+    pub changed: u64,
+    /// The first differing rows, sorted by subject.
+    pub rows: Vec<GoalDiffRow>,
+    /// Repositories of the added subjects, with their size if the goal returns one.
+    pub repositories: BTreeMap<RepositoryId, Option<i64>>,
+    /// Number of added subjects that have no repository.
+    pub others: u64,
+    /// A subject that the edit returns twice, which would fail an evaluation.
+    pub duplicate: Option<Subject>,
+}
+
+/// A subject whose row differs between the two versions.
+#[derive(Debug, Clone, PartialEq, Serialize, Deserialize, utoipa::ToSchema)]
+pub struct GoalDiffRow {
+    /// `+` added, `-` removed, `~` changed.
+    pub sign: char,
+    /// The subject of the row.
+    pub subject: Subject,
+    /// Priority in the edited version, or in the active version for a removed row.
+    pub priority: i32,
+    /// Previous priority, if it changed.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub was_priority: Option<i32>,
+    /// Reason in the edited version.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub reason: Option<String>,
+}
+
+/// Fingerprint of a row of the active version.
+#[derive(Clone, Copy)]
+struct RowFingerprint {
+    priority: i32,
+    rest: u64,
+}
+
+impl RowFingerprint {
+    fn of(row: &Violation) -> Self {
+        let mut hasher = DefaultHasher::new();
+        row.reason.hash(&mut hasher);
+        serde_json::to_string(&(&row.hints, &row.evidence)).unwrap_or_default().hash(&mut hasher);
+        Self { priority: row.priority, rest: hasher.finish() }
+    }
+}
+
+/// Compares the results of two versions at the same timestamp, keeping at most `limit` rows of each
+/// kind. A failure of the active version is not an error, because it is often the reason for the
+/// edit.
+///
+/// # Errors
+/// Fails if the edited version's evaluation fails.
+pub async fn compare(
+    source: &GoalEvaluator,
+    running: Option<&Goal>,
+    edited: &Goal,
+    limit: usize,
+) -> Result<ResultDiff, GoalError> {
+    let mut before = HashMap::new();
+    let mut at = None;
+    let mut diff = ResultDiff::default();
+    if let Some(goal) = running {
+        let fingerprints = &mut before;
+        let evaluated = for_each_row(source, goal, None, |row| {
+            fingerprints.insert(row.subject.clone(), RowFingerprint::of(&row));
+        })
+        .await;
+        match evaluated {
+            Ok(evaluated) => {
+                (at, diff.before, diff.truncated) =
+                    (Some(evaluated.now), Some(evaluated.rows), evaluated.truncated);
+            }
+            Err(problem) => {
+                before.clear();
+                diff.active_error = Some(problem.message);
+            }
+        }
+    }
+    let mut seen = HashSet::new();
+    let evaluated = for_each_row(source, edited, at, |row| {
+        if seen.insert(row.subject.clone()) {
+            diff.add_row(&mut before, &row, limit);
+        } else {
+            diff.duplicate.get_or_insert(row.subject);
+        }
+    })
+    .await?;
+    diff.now = evaluated.now;
+    diff.after = evaluated.rows;
+    diff.truncated |= evaluated.truncated;
+    diff.population = evaluated.population;
+    diff.removed = before.len() as u64;
+    let mut removed: Vec<_> = before.into_iter().collect();
+    removed.sort_by(|a, b| a.0.cmp(&b.0));
+    let removed = removed.into_iter().take(limit).map(|(subject, fingerprint)| GoalDiffRow {
+        sign: '-',
+        subject,
+        priority: fingerprint.priority,
+        was_priority: None,
+        reason: None,
+    });
+    diff.rows.extend(removed);
+    diff.rows.sort_by(|a, b| a.subject.cmp(&b.subject));
+    Ok(diff)
+}
+
+impl ResultDiff {
+    /// Compares one row of the edited version with the active version.
+    fn add_row(&mut self, before: &mut HashMap<Subject, RowFingerprint>, row: &Violation, limit: usize) {
+        let (sign, previous, count) = match before.remove(&row.subject) {
+            None => ('+', None, &mut self.added),
+            Some(previous) => {
+                let now = RowFingerprint::of(row);
+                if (previous.priority, previous.rest) == (now.priority, now.rest) {
+                    return;
+                }
+                ('~', Some(previous.priority).filter(|previous| *previous != now.priority), &mut self.changed)
+            }
+        };
+        *count += 1;
+        if *count <= limit as u64 {
+            let Violation { subject, priority, reason, .. } = row.clone();
+            self.rows.push(GoalDiffRow { sign, subject, priority, was_priority: previous, reason });
+        }
+        if sign == '+' {
+            match row.subject.repository() {
+                Some(id) => {
+                    self.repositories.entry(id).or_insert(row.hints.bytes);
+                }
+                None => self.others += 1,
+            }
+        }
+    }
+}
+
+async fn for_each_row(
+    source: &GoalEvaluator,
+    goal: &Goal,
+    now: Option<Millis>,
+    mut on_row: impl FnMut(Violation),
+) -> Result<EvaluationSummary, GoalError> {
+    let bounded = Goal { max_rows: goal.max_rows.min(MAX_COMPARED_ROWS), ..goal.clone() };
+    let (sender, mut receiver) = mpsc::channel::<Vec<Violation>>(2);
+    let consuming = async {
+        while let Some(batch) = receiver.recv().await {
+            batch.into_iter().for_each(&mut on_row);
+        }
+    };
+    let (evaluated, ()) = tokio::join!(source.evaluate_at(&bounded, now, sender), consuming);
+    evaluated
+}

@@ -1,0 +1,55 @@
+//! The circuit breaker threshold in a goal's header.
+
+use crate::value::percentage;
+use trued_model::circuit_breaker::BreakerThreshold;
+
+/// Describes the accepted syntax in error messages.
+pub(super) const SYNTAX: &str = "a count, a percentage such as 20%, both, or none";
+
+/// Number of unexplained findings above which new repairs are blocked until an operator approves
+/// them.
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub enum BreakerSetting {
+    /// Never blocks repairs.
+    Never,
+    /// Blocks repairs above the larger of the two limits.
+    Above {
+        /// Absolute number of findings.
+        count: Option<u64>,
+        /// Fraction of the population.
+        share: Option<f64>,
+    },
+}
+
+impl BreakerSetting {
+    /// Default for a goal that has a repair.
+    pub const DEFAULT: Self = Self::Above { count: Some(100), share: Some(0.2) };
+
+    /// Parses `100`, `20%`, both, or `none`.
+    #[must_use]
+    pub fn parse(text: &str) -> Option<Self> {
+        if text == "none" {
+            return Some(Self::Never);
+        }
+        let (mut count, mut share) = (None, None);
+        let parts = text.split(|c: char| c.is_whitespace() || c == ',');
+        for part in parts.filter(|part| !part.is_empty() && *part != "and") {
+            let percent = part.strip_suffix('%').and_then(percentage).map(|percent| percent / 100.0);
+            match (percent, part.parse::<u64>()) {
+                (Some(percent), _) if share.is_none() => share = Some(percent),
+                (_, Ok(number)) if count.is_none() => count = Some(number),
+                _ => return None,
+            }
+        }
+        (count.is_some() || share.is_some()).then_some(Self::Above { count, share })
+    }
+
+    /// Returns the limit, or `None` if the circuit breaker is disabled.
+    #[must_use]
+    pub const fn limit(self) -> Option<BreakerThreshold> {
+        match self {
+            Self::Never => None,
+            Self::Above { count, share } => Some(BreakerThreshold { count, share }),
+        }
+    }
+}

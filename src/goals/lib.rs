@@ -1,0 +1,50 @@
+//! Goals: parsing goal files, evaluating them read-only and converting rows to violations.
+//!
+//! A goal is a statement about the fleet, written as a SQL query that returns its violations. This
+//! module parses text into [`Goal`]s and evaluates a [`Goal`] at a timestamp into
+//! [`Violation`](trued_model::finding::Violation)s, within time and row limits. It does not depend
+//! on repairs, finding states or the database module's queries.
+
+pub mod constant;
+pub mod contract;
+pub mod draft;
+pub mod file;
+pub mod fixture;
+pub mod functions;
+pub mod header;
+pub mod library;
+pub mod lint;
+pub mod schedule;
+pub mod session;
+pub mod overrides;
+pub mod builtin;
+pub mod sql;
+pub mod sqlstate;
+pub mod summary;
+pub mod diagnostic;
+pub mod token;
+pub mod dry_run;
+pub mod value;
+
+pub use file::Goal;
+
+/// The database engine that a goal is written for. It determines how quotes and comments are
+/// tokenized and which file variant is used.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SqlEngine {
+    /// Embedded SQLite database in a single file.
+    Sqlite,
+    /// PostgreSQL server.
+    Postgres,
+}
+
+impl SqlEngine {
+    /// Returns the engine name used in variant file names, such as `<name>.postgres.sql`.
+    #[must_use]
+    pub const fn as_str(self) -> &'static str {
+        match self {
+            Self::Sqlite => "sqlite",
+            Self::Postgres => "postgres",
+        }
+    }
+}

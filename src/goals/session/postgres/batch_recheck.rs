@@ -1,0 +1,109 @@
+//! A persistent session that rechecks many subjects of one goal in a single statement.
+//!
+//! Each batch runs in its own transaction, which is rolled back. It therefore sees current data and
+//! leaves no settings behind.
+
+use super::super::{GoalError, numbered_placeholder, recheck_text, recheck_values, dynamic_sql};
+use super::{PgConnector, SessionError, BackendHandle, add, unavailable, begin, clock, close, open};
+use crate::Goal;
+use crate::value::ParamValue;
+use trued_model::Millis;
+use trued_model::finding::Subject;
+use sqlx::postgres::PgArguments;
+use sqlx::{Arguments as _, PgConnection};
+use std::time::{Duration, Instant};
+
+/// Maximum session age. The host name may resolve to another server while the old one still
+/// responds.
+const MAX_AGE: Duration = Duration::from_secs(5);
+
+/// A session that stays open between batches.
+pub struct RecheckSession {
+    connection: PgConnection,
+    /// Database address at the time of connecting.
+    address: Option<(String, u16)>,
+    opened: Instant,
+}
+
+impl RecheckSession {
+    pub async fn close(self) {
+        close(self.connection).await;
+    }
+}
+
+/// Returns whether the goal reports each subject, in order. The session stays in `cached` only on
+/// success. Pass the same `backend` for as long as the session lives.
+pub async fn recheck(
+    connector: &PgConnector,
+    goal: &Goal,
+    subjects: &[Subject],
+    cached: &mut Option<RecheckSession>,
+    timeout: Millis,
+    backend: &BackendHandle,
+) -> Result<Vec<bool>, GoalError> {
+    let address = connector.address();
+    if let Some(old) = cached.take_if(|single| single.address != address || single.opened.elapsed() > MAX_AGE) {
+        old.close().await;
+    }
+    let query = async {
+        let mut session = match cached.take() {
+            Some(mut session) => {
+                begin(&mut session.connection, connector.is_fleet, timeout).await?;
+                session
+            }
+            None => RecheckSession { connection: open(connector, timeout, backend).await?, address, opened: Instant::now() },
+        };
+        let now = clock(&mut session.connection, connector.is_fleet).await?;
+        let (text, arguments) = batch_query(goal, subjects, now)?;
+        let query = sqlx::query_scalar_with(dynamic_sql(text), arguments).persistent(false);
+        let found = query.fetch_all(&mut session.connection).await?;
+        sqlx::raw_sql("/* goal.rollback */ ROLLBACK").execute(&mut session.connection).await?;
+        *cached = Some(session);
+        Ok(found)
+    };
+    query.await.map_err(|failed| match failed {
+        SessionError::Problem(problem) => problem,
+        SessionError::Sql(error, _) => unavailable(&error),
+    })
+}
+
+/// Builds a statement that runs the single-subject query once per subject. Values that differ
+/// between subjects are bound as arrays and indexed. `OFFSET 0` stops the planner from turning it
+/// into a join that would compute the whole goal.
+fn batch_query(goal: &Goal, subjects: &[Subject], now: Millis) -> Result<(String, PgArguments), SessionError> {
+    let per_subject: Vec<Vec<ParamValue>> =
+        subjects.iter().map(|subject| recheck_values(goal, subject, now)).collect::<Result<_, _>>()?;
+    let (mut arguments, mut arrays) = (PgArguments::default(), Vec::new());
+    for (index, first) in per_subject.first().into_iter().flatten().enumerate() {
+        let values: Vec<_> = per_subject.iter().map(|values| values.get(index)).collect();
+        if values.iter().all(|value| *value == Some(first)) {
+            add(&mut arguments, first)?;
+        } else {
+            add_array(&mut arguments, &values)?;
+            arrays.push(index + 1);
+        }
+    }
+    let (single, _) = recheck_text(goal, |number| {
+        if arrays.contains(&number) { format!("(${number}[trued_asked.n])") } else { numbered_placeholder(number) }
+    });
+    let text = format!(
+        "/* goal.rechecks {} */ SELECT EXISTS (SELECT FROM ({single}\n) AS one OFFSET 0) \
+           FROM generate_series(1, {}) AS trued_asked (n) ORDER BY trued_asked.n",
+        goal.name,
+        subjects.len()
+    );
+    Ok((text, arguments))
+}
+
+/// Binds subject identifiers as an array. They must be all integers or all text.
+fn add_array(arguments: &mut PgArguments, values: &[Option<&ParamValue>]) -> Result<(), sqlx::Error> {
+    let (mut numbers, mut texts) = (Vec::new(), Vec::new());
+    for value in values {
+        match value {
+            Some(ParamValue::Integer(number)) if texts.is_empty() => numbers.push(*number),
+            Some(ParamValue::Text(text)) if numbers.is_empty() => texts.push(text.as_str()),
+            _ => return Err(sqlx::Error::Encode("the subjects have mixed types".into())),
+        }
+    }
+    if texts.is_empty() { arguments.add(numbers) } else { arguments.add(texts) }.map_err(sqlx::Error::Encode)
+}

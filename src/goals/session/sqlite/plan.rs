@@ -1,0 +1,82 @@
+//! Query plans on SQLite. `EXPLAIN QUERY PLAN` reports aliases, so full scans are detected in the
+//! bytecode instead: as a rewound cursor on a table or on a complete index.
+
+use super::{SqliteConnector, SessionError, Session, arguments, bindings, explain_error, dynamic_sql, dummy_subject};
+use crate::Goal;
+use crate::session::plan::{LARGE_TABLES, QueryPlan, population, recheck, scans};
+use crate::session::{CHECK_TIMEOUT, GoalError};
+use crate::value::ParamValue;
+use sqlx::Row as _;
+use std::collections::{BTreeMap, BTreeSet};
+
+pub async fn plan(connector: &SqliteConnector, goal: &Goal) -> Result<QueryPlan, GoalError> {
+    let mut session = Session::open(connector, CHECK_TIMEOUT).await?;
+    match read(&mut session, goal).await {
+        Ok(plan) => Ok(plan),
+        Err(SessionError::Problem(problem)) => Err(problem),
+        Err(SessionError::Sql(error)) => {
+            Err(explain_error(&mut session, goal, &goal.query, error, CHECK_TIMEOUT).await)
+        }
+    }
+}
+
+async fn read(session: &mut Session, goal: &Goal) -> Result<QueryPlan, SessionError> {
+    let values = bindings(goal, &goal.query, 0, Some(&dummy_subject(goal)))?;
+    let text = dynamic_sql(format!("EXPLAIN QUERY PLAN {}", goal.query.text));
+    let rows = sqlx::query_with(text, arguments(&values)?).persistent(false);
+    let rows = rows.fetch_all(&mut session.connection).await?;
+    let mut depths = BTreeMap::from([(0, 0)]);
+    let mut lines = Vec::with_capacity(rows.len());
+    for row in rows {
+        let (id, parent): (i64, i64) = (row.try_get_unchecked(0)?, row.try_get_unchecked(1)?);
+        let depth = depths.get(&parent).copied().unwrap_or(0);
+        depths.insert(id, depth + 1);
+        lines.push(format!("{}{}", "  ".repeat(depth), row.try_get_unchecked::<String, _>(3)?));
+    }
+    if !goal.uses_fleet_database() {
+        return Ok(QueryPlan { lines, ..QueryPlan::default() });
+    }
+    let tables = full_scans(session, &goal.query.text, &values).await?;
+    let by_population = match population(goal) {
+        Some(query) => {
+            let values = bindings(goal, query, 0, Some(&dummy_subject(goal)))?;
+            full_scans(session, &query.text, &values).await?
+        }
+        None => Vec::new(),
+    };
+    let by_recheck = match recheck(goal)? {
+        Some((text, values)) => full_scans(session, &text, &values).await?,
+        None => Vec::new(),
+    };
+    let counters: Vec<(String, i64)> = sqlx::query_as("/* goal.counters */ SELECT name, value FROM counters")
+        .fetch_all(&mut session.connection)
+        .await?;
+    let population_scans = scans(by_population, &counters);
+    let recheck_scans = scans(by_recheck, &counters);
+    Ok(QueryPlan { lines, cost: None, scans: scans(tables, &counters), population_scans, recheck_scans })
+}
+
+async fn full_scans(session: &mut Session, query: &str, values: &[ParamValue]) -> Result<Vec<String>, SessionError> {
+    let text = "/* goal.roots */ SELECT rootpage, tbl_name FROM sqlite_schema
+                 WHERE rootpage > 0 AND (type = 'table' OR coalesce(sql, '') NOT LIKE '% WHERE %')";
+    let roots: Vec<(i64, String)> = sqlx::query_as(text).fetch_all(&mut session.connection).await?;
+    let roots: BTreeMap<_, _> = roots.into_iter().collect();
+    let text = dynamic_sql(format!("EXPLAIN {query}"));
+    let program = sqlx::query_with(text, arguments(values)?).persistent(false);
+    let program = program.fetch_all(&mut session.connection).await?;
+    let (mut opened, mut rewound) = (Vec::new(), BTreeSet::new());
+    for row in program {
+        let cursor: i64 = row.try_get_unchecked(2)?;
+        match row.try_get_unchecked::<String, _>(1)?.as_str() {
+            "OpenRead" | "ReopenIdx" => opened.push((cursor, row.try_get_unchecked::<i64, _>(3)?)),
+            "Rewind" | "Last" | "Count" => {
+                rewound.insert(cursor);
+            }
+            _ => {}
+        }
+    }
+    let scanned = opened.iter().filter(|(cursor, _)| rewound.contains(cursor));
+    let tables =
+        scanned.filter_map(|(_, root)| roots.get(root)).filter(|table| LARGE_TABLES.contains(&table.as_str()));
+    Ok(tables.cloned().collect())
+}

@@ -1,0 +1,271 @@
+//! Loads repair definitions from a directory, and provides the ones built into the binary.
+//!
+//! A directory loads atomically. One invalid file rejects the whole set and every invalid file is
+//! reported, so a partial edit never takes effect.
+
+use super::file::{RepairFileError, Repair};
+use trued_model::goal::SubjectKind;
+use std::collections::BTreeMap;
+use std::io::Read as _;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+mod fallback;
+
+pub use fallback::load_with_fallback;
+
+/// Maximum size of a repair file.
+const MAX_BYTES: u64 = 64 << 10;
+/// Maximum number of repair files in a directory.
+const MAX_FILES: usize = 1_000;
+
+/// Name and text of each built-in repair.
+pub const SHIPPED: &[(&str, &str)] = &[
+    ("evacuate", include_str!("../../repairs/evacuate.toml")),
+    ("purge", include_str!("../../repairs/purge.toml")),
+    ("re-replicate", include_str!("../../repairs/re-replicate.toml")),
+    ("repack", include_str!("../../repairs/repack.toml")),
+    ("resume", include_str!("../../repairs/resume.toml")),
+    ("rebalance", include_str!("../../repairs/rebalance.toml")),
+    ("resync", include_str!("../../repairs/resync.toml")),
+    ("scrub", include_str!("../../repairs/scrub.toml")),
+    ("settle", include_str!("../../repairs/settle.toml")),
+    ("trim", include_str!("../../repairs/trim.toml")),
+    ("verify", include_str!("../../repairs/verify.toml")),
+];
+
+/// A set of repair definitions.
+#[derive(Debug, Clone, Default, PartialEq)]
+pub struct RepairSet {
+    /// Definitions by repair name.
+    pub by_name: BTreeMap<String, Arc<Repair>>,
+}
+
+/// Why a set of repairs could not be loaded.
+#[derive(Debug, thiserror::Error)]
+pub enum RepairLoadError {
+    /// The directory or one of its files is unreadable.
+    #[error("cannot read {}", path.display())]
+    Read {
+        /// The unreadable path.
+        path: PathBuf,
+        /// The underlying I/O error.
+        #[source]
+        source: std::io::Error,
+    },
+    /// The directory has too many repair files.
+    #[error("{} contains more than {MAX_FILES} repair files", path.display())]
+    TooManyFiles {
+        /// The directory.
+        path: PathBuf,
+    },
+    /// Invalid repair files, reported one per line.
+    #[error("{}", .0.iter().map(ToString::to_string).collect::<Vec<_>>().join("\n"))]
+    Files(Vec<RepairFileError>),
+}
+
+impl RepairSet {
+    /// Returns the repair with this name.
+    #[must_use]
+    pub fn get(&self, name: &str) -> Option<&Repair> {
+        self.by_name.get(name).map(AsRef::as_ref)
+    }
+
+    /// Returns each repair's subject kind, for validating goals.
+    #[must_use]
+    pub fn subjects(&self) -> BTreeMap<String, SubjectKind> {
+        self.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect()
+    }
+
+    /// Returns each repair's source text, to be stored as a fallback for a restart with an invalid
+    /// file. Excludes `exec` repairs: a worker runs programs only from its own files.
+    #[must_use]
+    pub fn texts(&self) -> BTreeMap<String, String> {
+        let steps = self.by_name.iter().filter(|(_, repair)| repair.exec.is_empty());
+        steps.map(|(name, repair)| (name.clone(), repair.text.to_string())).collect()
+    }
+
+    /// Returns the names of preemptible repairs.
+    #[must_use]
+    pub fn preemptible_names(&self) -> Vec<&str> {
+        self.by_name.values().filter(|repair| repair.is_preemptible()).map(|repair| repair.name.as_str()).collect()
+    }
+}
+
+/// Returns the built-in repairs.
+///
+/// # Errors
+/// Fails if a built-in file is invalid, which a test rules out.
+pub fn shipped() -> Result<RepairSet, RepairLoadError> {
+    let texts = SHIPPED
+        .iter()
+        .map(|(name, text)| ((*name).to_owned(), format!("repairs/{name}.toml"), (*text).to_owned()));
+    parse_all(texts)
+}
+
+/// Loads every non-hidden `*.toml` file in a directory.
+///
+/// # Errors
+/// Fails if the directory or a file is unreadable, or if any file is invalid.
+pub fn load(directory: &Path) -> Result<RepairSet, RepairLoadError> {
+    let mut texts = Vec::new();
+    for path in list_files(directory)? {
+        let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
+        let text = read(&path).map_err(|source| RepairLoadError::Read { path: path.clone(), source })?;
+        texts.push((name, path.display().to_string(), text));
+    }
+    parse_all(texts)
+}
+
+/// Writes the built-in files that are missing from a directory, creating it if needed. Returns the
+/// paths written.
+///
+/// # Errors
+/// Fails if the directory cannot be created or a file cannot be written.
+pub fn write_shipped(directory: &Path) -> std::io::Result<Vec<PathBuf>> {
+    std::fs::create_dir_all(directory)?;
+    let mut written = Vec::new();
+    for (name, text) in SHIPPED {
+        let path = directory.join(format!("{name}.toml"));
+        if path.symlink_metadata().is_ok() {
+            continue;
+        }
+        // Write atomically, so that a concurrent reader never sees a partial file.
+        let mut file = tempfile::NamedTempFile::new_in(directory)?;
+        std::io::Write::write_all(&mut file, text.as_bytes())?;
+        make_world_readable(file.as_file())?;
+        match file.persist_noclobber(&path) {
+            Ok(_) => written.push(path),
+            Err(error) if error.error.kind() == std::io::ErrorKind::AlreadyExists => {}
+            Err(error) => return Err(error.error),
+        }
+    }
+    Ok(written)
+}
+
+fn make_world_readable(file: &std::fs::File) -> std::io::Result<()> {
+    use std::os::unix::fs::PermissionsExt as _;
+    file.set_permissions(std::fs::Permissions::from_mode(0o644))
+}
+
+/// Lists the repair files in a directory, sorted by name.
+///
+/// # Errors
+/// Fails if the directory is unreadable or has too many files.
+pub fn list_files(directory: &Path) -> Result<Vec<PathBuf>, RepairLoadError> {
+    let failed = |source| RepairLoadError::Read { path: directory.to_owned(), source };
+    let mut paths = Vec::new();
+    for entry in std::fs::read_dir(directory).map_err(failed)? {
+        let path = entry.map_err(failed)?.path();
+        let hidden = path.file_name().is_none_or(|name| name.to_string_lossy().starts_with('.'));
+        if hidden || path.extension().is_none_or(|extension| extension != "toml") {
+            continue;
+        }
+        if paths.len() == MAX_FILES {
+            return Err(RepairLoadError::TooManyFiles { path: directory.to_owned() });
+        }
+        paths.push(path);
+    }
+    paths.sort();
+    Ok(paths)
+}
+
+/// Reads one repair file.
+///
+/// # Errors
+/// Fails if the file is unreadable, not a regular file or too large.
+pub fn read(path: &Path) -> std::io::Result<String> {
+    let file = std::fs::File::open(path)?;
+    if !file.metadata()?.is_file() {
+        return Err(std::io::Error::other("not a regular file"));
+    }
+    let mut text = String::new();
+    file.take(MAX_BYTES + 1).read_to_string(&mut text)?;
+    if text.len() as u64 > MAX_BYTES {
+        return Err(std::io::Error::other(format!("file is larger than {MAX_BYTES} bytes")));
+    }
+    Ok(text)
+}
+
+fn parse_all(texts: impl IntoIterator<Item = (String, String, String)>) -> Result<RepairSet, RepairLoadError> {
+    let (mut repairs, mut errors) = (RepairSet::default(), Vec::new());
+    for (name, file, text) in texts {
+        match Repair::parse(&name, &file, &text) {
+            Ok(repair) => drop(repairs.by_name.insert(name, Arc::new(repair))),
+            Err(error) => errors.push(error),
+        }
+    }
+    if errors.is_empty() { Ok(repairs) } else { Err(RepairLoadError::Files(errors)) }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn shipped_repairs_parse_and_checks_are_preemptible() {
+        let repairs = shipped().unwrap();
+        assert!(SHIPPED.iter().all(|(name, _)| repairs.by_name.contains_key(*name)));
+        assert_eq!(repairs.by_name.len(), SHIPPED.len());
+        assert_eq!(repairs.preemptible_names(), ["repack", "scrub", "verify"]);
+    }
+
+    #[test]
+    fn write_shipped_preserves_existing_files() {
+        let directory = tempfile::tempdir().unwrap();
+        let existing = directory.path().join("verify.toml");
+        std::fs::write(&existing, "mine").unwrap();
+        assert_eq!(write_shipped(directory.path()).unwrap().len(), SHIPPED.len() - 1);
+        assert_eq!(write_shipped(directory.path()).unwrap().len(), 0);
+        assert_eq!(std::fs::read_to_string(&existing).unwrap(), "mine");
+        std::fs::remove_file(&existing).unwrap();
+        write_shipped(directory.path()).unwrap();
+        assert_eq!(load(directory.path()).unwrap().by_name, shipped().unwrap().by_name);
+    }
+
+    #[test]
+    fn invalid_files_reject_the_set_and_are_all_reported() {
+        let directory = tempfile::tempdir().unwrap();
+        write_shipped(directory.path()).unwrap();
+        std::fs::write(directory.path().join("a.toml"), "summary = 1").unwrap();
+        std::fs::write(directory.path().join("b.toml"), "\nstep =").unwrap();
+        let message = load(directory.path()).unwrap_err().to_string();
+        assert!(message.contains("a.toml:1: "), "{message}");
+        assert!(message.contains("b.toml:2: "), "{message}");
+    }
+
+    #[test]
+    fn ignores_editor_temporary_files() {
+        let directory = tempfile::tempdir().unwrap();
+        for name in [".verify.toml", ".#verify.toml", "verify.toml~", "verify.toml.swp", "README.md"] {
+            std::fs::write(directory.path().join(name), "{{{").unwrap();
+        }
+        assert!(load(directory.path()).unwrap().by_name.is_empty());
+    }
+
+    #[test]
+    fn missing_directory_is_an_error() {
+        let directory = tempfile::tempdir().unwrap();
+        let missing = directory.path().join("none");
+        assert!(matches!(load(&missing), Err(RepairLoadError::Read { .. })));
+    }
+
+    #[test]
+    fn rejects_oversized_file() {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("big.toml"), "#".repeat(70_000)).unwrap();
+        assert!(matches!(load(directory.path()), Err(RepairLoadError::Read { .. })));
+    }
+
+    #[test]
+    fn documentation_lists_every_shipped_repair() {
+        let page = include_str!("../../docs/writing-a-repair.md");
+        let keys = page.lines().find(|line| line.starts_with("| `step` |")).unwrap();
+        for repair in shipped().unwrap().by_name.values() {
+            let (name, step) = (&repair.name, repair.step);
+            let row = format!("| [{name}](../repairs/{name}.toml) | `{step}` |");
+            assert!(page.contains(&row), "{row}");
+            assert!(keys.contains(&format!("`{step}`")), "step {step} is not documented");
+        }
+    }
+}

@@ -1,0 +1,320 @@
+//! Run-time overrides of the limits in repair files and the configuration. No I/O.
+//!
+//! A limit is named `REPAIR.KEY`, using the key from the repair file, or `fleet.in_flight`.
+//! Overrides have the same bounds as files. An out-of-range value is rejected when set, and ignored
+//! if it reaches the database some other way.
+
+use super::file::{Repair, Throttle};
+use super::library::RepairSet;
+use super::units;
+use std::ops::RangeInclusive;
+use std::sync::Arc;
+
+/// Name of the fleet-wide limit on queued and running attempts.
+pub const FLEET_IN_FLIGHT: &str = "fleet.in_flight";
+/// The same bounds as in the configuration.
+const FLEET_BOUNDS: RangeInclusive<i64> = 1..=10_000;
+
+/// A limit that every repair has.
+#[derive(Debug, Clone, Copy)]
+pub struct LimitKey {
+    /// The key in the repair file.
+    pub name: &'static str,
+    /// Minimum and maximum value.
+    pub bounds: (i64, i64),
+    get: fn(&Throttle) -> i64,
+    set: fn(&mut Throttle, i64),
+}
+
+/// Allowed non-zero values of `bytes_per_second`. Below 64 KiB, copying an average repository would
+/// take weeks and appear stalled.
+pub const BANDWIDTH_RANGE: RangeInclusive<i64> = (64 << 10)..=(1 << 40);
+
+fn saturating_u32(value: i64) -> u32 {
+    u32::try_from(value).unwrap_or(u32::MAX)
+}
+
+/// All limit keys, in file order.
+pub const LIMIT_KEYS: [LimitKey; 5] = [
+    LimitKey {
+        name: "in_flight",
+        bounds: (1, 100_000),
+        get: |one| one.in_flight.into(),
+        set: |one, value| one.in_flight = saturating_u32(value),
+    },
+    LimitKey {
+        name: "per_fileserver",
+        bounds: (1, 1_000),
+        get: |one| one.per_fileserver.into(),
+        set: |one, value| one.per_fileserver = saturating_u32(value),
+    },
+    LimitKey {
+        name: "per_rack",
+        bounds: (1, 10_000),
+        get: |one| one.per_rack.into(),
+        set: |one, value| one.per_rack = saturating_u32(value),
+    },
+    LimitKey {
+        name: "starts_per_minute",
+        bounds: (1, 1_000_000),
+        get: |one| one.starts_per_minute.into(),
+        set: |one, value| one.starts_per_minute = saturating_u32(value),
+    },
+    LimitKey {
+        name: "bytes_per_second",
+        bounds: (*BANDWIDTH_RANGE.start(), *BANDWIDTH_RANGE.end()),
+        get: |one| one.bytes_per_second,
+        set: |one, value| one.bytes_per_second = value,
+    },
+];
+
+impl LimitKey {
+    /// Returns the bounds of a limit key.
+    #[must_use]
+    pub fn bounds_of(name: &str) -> RangeInclusive<i64> {
+        LIMIT_KEYS.iter().find(|key| key.name == name).map_or(0..=i64::MAX, |key| key.bounds.0..=key.bounds.1)
+    }
+
+    fn is_rate(&self) -> bool {
+        self.name == "bytes_per_second"
+    }
+
+    fn allows(&self, value: i64) -> bool {
+        (self.bounds.0..=self.bounds.1).contains(&value) || self.is_rate() && value == 0
+    }
+
+    fn allowed(&self) -> String {
+        let (from, to) = self.bounds;
+        if self.is_rate() {
+            "\"0\" (unlimited), or 64KiB to 1TiB".to_owned()
+        } else {
+            format!("{from} to {to}")
+        }
+    }
+}
+
+/// The limit that a name refers to.
+enum LimitRef<'a> {
+    Fleet,
+    Repair(&'a Repair, &'static LimitKey),
+}
+
+/// Why an override was rejected.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum LimitError {
+    /// The limit does not exist.
+    #[error("unknown limit {name}")]
+    Unknown {
+        /// The requested name.
+        name: String,
+    },
+    /// The value is malformed or out of range.
+    #[error("{name}: {value} is not within {allowed}; keeping {current}")]
+    OutOfRange {
+        /// Limit name.
+        name: String,
+        /// The requested value.
+        value: String,
+        /// Description of the allowed values.
+        allowed: String,
+        /// The value that remains in effect.
+        current: i64,
+    },
+}
+
+/// A limit with its effective value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct EffectiveLimit {
+    /// `REPAIR.KEY`, or `fleet.in_flight`.
+    pub name: String,
+    /// The effective value.
+    pub value: i64,
+    /// The value from the repair file or the configuration.
+    pub configured: i64,
+    /// Description of the allowed values.
+    pub allowed: String,
+    /// Whether the limit is overridden.
+    pub overridden: bool,
+}
+
+/// Configured limits together with their run-time overrides.
+#[derive(Debug, Clone, Copy)]
+pub struct LimitOverrides<'a> {
+    /// The repairs as defined by their files.
+    pub repairs: &'a RepairSet,
+    /// The configured fleet-wide limit.
+    pub in_flight: u32,
+    /// Overrides as names and values.
+    pub overrides: &'a [(String, i64)],
+}
+
+impl<'a> LimitOverrides<'a> {
+    /// Returns the effective fleet-wide limit on attempts.
+    #[must_use]
+    pub fn fleet_in_flight(&self) -> u32 {
+        let set = self.override_for(FLEET_IN_FLIGHT).filter(|value| FLEET_BOUNDS.contains(value));
+        set.map_or(self.in_flight, saturating_u32)
+    }
+
+    /// Returns the repairs with overrides applied.
+    #[must_use]
+    pub fn repairs(&self) -> RepairSet {
+        let mut repairs = self.repairs.clone();
+        for (name, value) in self.overrides {
+            let Some(LimitRef::Repair(repair, key)) = self.find(name).filter(|limit| limit.allows(*value)) else {
+                continue;
+            };
+            if let Some(entry) = repairs.by_name.get_mut(&repair.name) {
+                (key.set)(&mut Arc::make_mut(entry).throttle, *value);
+            }
+        }
+        repairs
+    }
+
+    /// Returns all effective limits.
+    #[must_use]
+    pub fn all(&self) -> Vec<EffectiveLimit> {
+        let of = |repair: &'a Arc<Repair>| LIMIT_KEYS.iter().map(move |key| (repair, key));
+        let names = self
+            .repairs
+            .by_name
+            .values()
+            .flat_map(of)
+            .map(|(repair, key)| format!("{}.{}", repair.name, key.name));
+        std::iter::once(FLEET_IN_FLIGHT.to_owned()).chain(names).filter_map(|name| self.effective(&name)).collect()
+    }
+
+    /// Returns the effective limit with this name.
+    #[must_use]
+    pub fn effective(&self, name: &str) -> Option<EffectiveLimit> {
+        let limit = self.find(name)?;
+        let configured = match &limit {
+            LimitRef::Fleet => self.in_flight.into(),
+            LimitRef::Repair(repair, key) => (key.get)(&repair.throttle),
+        };
+        let set = self.override_for(name).filter(|value| limit.allows(*value));
+        let (value, set) = (set.unwrap_or(configured), set.is_some());
+        Some(EffectiveLimit { name: name.to_owned(), value, configured, allowed: limit.allowed(), overridden: set })
+    }
+
+    /// Parses a value for a limit.
+    ///
+    /// # Errors
+    /// Fails if the limit does not exist or the value is invalid.
+    pub fn parse_value(&self, name: &str, text: &str) -> Result<i64, LimitError> {
+        let (limit, effective) = self
+            .find(name)
+            .zip(self.effective(name))
+            .ok_or_else(|| LimitError::Unknown { name: name.to_owned() })?;
+        let text = text.trim();
+        let value = match &limit {
+            LimitRef::Repair(_, key) if key.is_rate() => units::parse_size(text).ok().or_else(|| text.parse().ok()),
+            _ => text.parse().ok(),
+        };
+        value.filter(|value| limit.allows(*value)).ok_or_else(|| LimitError::OutOfRange {
+            name: name.to_owned(),
+            value: text.to_owned(),
+            allowed: effective.allowed,
+            current: effective.value,
+        })
+    }
+
+    fn override_for(&self, name: &str) -> Option<i64> {
+        self.overrides.iter().find(|(entry, _)| entry == name).map(|(_, value)| *value)
+    }
+
+    fn find(&self, name: &str) -> Option<LimitRef<'a>> {
+        if name == FLEET_IN_FLIGHT {
+            return Some(LimitRef::Fleet);
+        }
+        let (repair, key) = name.split_once('.')?;
+        let key = LIMIT_KEYS.iter().find(|entry| entry.name == key)?;
+        Some(LimitRef::Repair(self.repairs.get(repair)?, key))
+    }
+}
+
+impl LimitRef<'_> {
+    fn allows(&self, value: i64) -> bool {
+        match self {
+            Self::Fleet => FLEET_BOUNDS.contains(&value),
+            Self::Repair(_, key) => key.allows(value),
+        }
+    }
+
+    fn allowed(&self) -> String {
+        match self {
+            Self::Fleet => format!("{} to {}", FLEET_BOUNDS.start(), FLEET_BOUNDS.end()),
+            Self::Repair(_, key) => key.allowed(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::attempt::Step;
+    use crate::testing::repair;
+
+    fn repairs() -> RepairSet {
+        let entry = repair(Step::Replicate);
+        RepairSet { by_name: [(entry.name.clone(), Arc::new(entry))].into() }
+    }
+
+    fn set(name: &str, value: i64) -> Vec<(String, i64)> {
+        vec![(name.to_owned(), value)]
+    }
+
+    #[test]
+    fn override_changes_only_its_limit() {
+        let (repairs, set) = (repairs(), set("re-replicate.per_fileserver", 9));
+        let limits = LimitOverrides { repairs: &repairs, in_flight: 2_000, overrides: &set };
+        let effective = limits.repairs();
+        let throttle = effective.get("re-replicate").unwrap().throttle;
+        assert_eq!((throttle.per_fileserver, throttle.in_flight), (9, 400));
+        assert_eq!(
+            repairs.get("re-replicate").unwrap().throttle.per_fileserver,
+            4,
+            "the original definition is unchanged"
+        );
+        let entry = limits.effective("re-replicate.per_fileserver").unwrap();
+        assert_eq!((entry.value, entry.configured, entry.overridden), (9, 4, true));
+        assert_eq!(limits.all().len(), 1 + LIMIT_KEYS.len());
+        assert_eq!(limits.fleet_in_flight(), 2_000);
+    }
+
+    // A limit of 100 million once stalled a storage system for eight hours.
+    #[test]
+    fn rejects_out_of_range_override() {
+        let (repairs, none) = (repairs(), Vec::new());
+        let limits = LimitOverrides { repairs: &repairs, in_flight: 2_000, overrides: &none };
+        let error_for = |name, text| limits.parse_value(name, text).unwrap_err().to_string();
+        assert_eq!(
+            error_for("re-replicate.in_flight", "100000000"),
+            "re-replicate.in_flight: 100000000 is not within 1 to 100000; keeping 400"
+        );
+        assert_eq!(
+            error_for("fleet.in_flight", "0"),
+            "fleet.in_flight: 0 is not within 1 to 10000; keeping 2000"
+        );
+        assert!(error_for("re-replicate.bytes_per_second", "1KiB").contains("64KiB to 1TiB"));
+        assert!(error_for("re-replicate.per_rack", "many").contains("many is not within"));
+        assert_eq!(error_for("re-replicat.in_flight", "1"), "unknown limit re-replicat.in_flight");
+        assert_eq!(limits.parse_value("re-replicate.bytes_per_second", "20MiB"), Ok(20 << 20));
+        assert_eq!(limits.parse_value("re-replicate.bytes_per_second", "0"), Ok(0));
+        assert_eq!(limits.parse_value("fleet.in_flight", " 7 "), Ok(7));
+    }
+
+    #[test]
+    fn ignores_invalid_stored_override() {
+        let repairs = repairs();
+        for (name, value) in
+            [("re-replicate.in_flight", 0), ("re-replicate.per_rack", 100_000_000), ("fleet.in_flight", -1)]
+        {
+            let set = set(name, value);
+            let limits = LimitOverrides { repairs: &repairs, in_flight: 2_000, overrides: &set };
+            assert_eq!(limits.repairs().by_name, repairs.by_name);
+            assert_eq!(limits.fleet_in_flight(), 2_000);
+            assert!(!limits.effective(name).unwrap().overridden);
+        }
+    }
+}

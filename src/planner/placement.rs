@@ -1,0 +1,397 @@
+//! Replica placement.
+//!
+//! A fileserver is eligible if it is serving, is online with its original root directory, has no
+//! replica of the repository in any state, and stays below the fill limit after the reservation.
+//! Only eligible fileservers in the racks with the fewest replicas are considered, so replicas
+//! share a rack only when unavoidable. A few of those are sampled at random, weighted by capacity,
+//! and the least utilized wins. This avoids a stampede on the emptiest disk.
+//!
+//! The same inputs and seed give the same result on every machine.
+
+use super::in_flight::{NoLoad, InFlightLoad};
+use super::view::{FleetView, RepositoryView, is_available};
+use trued_model::finding::Deferral;
+use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
+use trued_model::id::{FileserverId, RackId};
+use std::collections::{BTreeMap, BTreeSet};
+
+mod sampler;
+
+use sampler::WeightedSampler;
+
+/// Number of candidates sampled before choosing the least utilized.
+const SAMPLE_SIZE: usize = 3;
+
+/// The constraints for placing one replica.
+#[derive(Debug)]
+struct PlacementRequest {
+    /// Fileservers that have a replica of the repository, in any state.
+    holders: BTreeSet<FileserverId>,
+    /// Countable replicas per rack.
+    racks: BTreeMap<RackId, u32>,
+    /// Bytes to reserve. At least 1, so that a full disk rejects even an empty repository.
+    bytes: i64,
+    /// Whether the rack must have no replica yet.
+    new_rack: bool,
+    /// Extra constraints when the replica replaces another one.
+    move_constraints: Option<MoveConstraints>,
+}
+
+/// Constraints for a move: the maximum number of replicas already in the destination rack, so that
+/// rack diversity does not decrease, and an optional utilization limit in hundredths of a percent.
+#[derive(Debug, Clone, Copy)]
+struct MoveConstraints {
+    rack_replicas: u32,
+    fill_below: Option<u128>,
+}
+
+/// Returns whether a fileserver accepts new replicas, ignoring free space.
+#[must_use]
+pub fn accepts_replicas(server: &Fileserver) -> bool {
+    ineligibility(server).is_none()
+}
+
+/// Returns why a fileserver accepts no new replicas. Called for every fileserver in every plan, so
+/// cheap checks come first.
+fn ineligibility(server: &Fileserver) -> Option<ExclusionCause> {
+    let causes = [
+        (server.intent != Intent::Serve, ExclusionCause::NotServing),
+        (server.health != Health::Online, ExclusionCause::NotOnline),
+        (server.empty_since.is_some(), ExclusionCause::EmptyRoot),
+        (server.weight <= 0, ExclusionCause::NoWeight),
+        (server.capacity <= 0, ExclusionCause::NoStatus),
+    ];
+    causes.into_iter().find_map(|(ineligibility, cause)| ineligibility.then_some(cause))
+}
+
+/// Why a fileserver is ineligible for a replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum ExclusionCause {
+    HasReplica,
+    NotServing,
+    NotOnline,
+    EmptyRoot,
+    NoWeight,
+    NoStatus,
+    RackOccupied,
+    AboveTarget,
+    NoSpace(i64),
+}
+
+impl ExclusionCause {
+    const fn description(self) -> &'static str {
+        match self {
+            Self::HasReplica => "already storing the repository",
+            Self::NotServing => "not serving",
+            Self::NotOnline => "not online",
+            Self::EmptyRoot => "with an empty root",
+            Self::NoWeight => "with weight 0",
+            Self::NoStatus => "with no status yet",
+            Self::RackOccupied => "in a rack that has a replica",
+            Self::AboveTarget => "above the target utilization",
+            Self::NoSpace(_) => "without free space",
+        }
+    }
+}
+
+/// Chooses the fileserver for an additional replica, following the rules of this module.
+///
+/// # Errors
+/// Returns a deferral if no fileserver is eligible.
+pub fn choose_destination(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: i64,
+    seed: u64,
+) -> Result<FileserverId, Deferral> {
+    choose_destination_with_load(fleet, repository, bytes, false, &NoLoad, seed)
+}
+
+/// Like [`choose_destination`], but accounts for work in flight. A fileserver at its limit is
+/// skipped only for one in an equally good rack. `new_rack` requires a rack without a countable
+/// replica.
+///
+/// # Errors
+/// Returns a deferral if no fileserver is eligible.
+pub fn choose_destination_with_load(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: i64,
+    new_rack: bool,
+    in_flight: &dyn InFlightLoad,
+    seed: u64,
+) -> Result<FileserverId, Deferral> {
+    let request = PlacementRequest::additional_replica(fleet, repository, bytes, new_rack);
+    choose(fleet, &request, in_flight, &mut WeightedSampler::new(seed))
+}
+
+/// Like [`choose_destination_with_load`], for moving a replica. The destination rack may not have
+/// more replicas than the source rack has after the move. `fill_below` limits the destination's
+/// utilization, in hundredths of a percent, including transfers in flight.
+///
+/// # Errors
+/// Returns a deferral if no fileserver is eligible.
+pub fn choose_move_destination(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: i64,
+    (moved_from, fill_below): (FileserverId, Option<u128>),
+    in_flight: &dyn InFlightLoad,
+    seed: u64,
+) -> Result<FileserverId, Deferral> {
+    let request = PlacementRequest::for_move(fleet, repository, bytes, moved_from, fill_below);
+    choose(fleet, &request, in_flight, &mut WeightedSampler::new(seed))
+}
+
+/// Checks whether a fileserver is a valid destination for a move, ignoring any unfinished replica
+/// on it.
+///
+/// # Errors
+/// Returns a deferral if it is not.
+pub fn check_move_destination(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: i64,
+    (moved_from, fill_below): (FileserverId, Option<u128>),
+    in_flight: &dyn InFlightLoad,
+    id: FileserverId,
+) -> Result<(), Deferral> {
+    let mut request = PlacementRequest::for_move(fleet, repository, bytes, moved_from, fill_below);
+    request.holders = BTreeSet::from([moved_from]);
+    check_eligible(fleet, &request, in_flight, id)
+}
+
+/// Checks whether a fileserver can take an additional replica, ignoring any unfinished replica on
+/// it.
+///
+/// # Errors
+/// Returns a deferral if it cannot.
+pub fn check_destination(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: i64,
+    new_rack: bool,
+    in_flight: &dyn InFlightLoad,
+    id: FileserverId,
+) -> Result<(), Deferral> {
+    let mut request = PlacementRequest::additional_replica(fleet, repository, bytes, new_rack);
+    request.holders.clear();
+    check_eligible(fleet, &request, in_flight, id)
+}
+
+fn check_eligible(fleet: &FleetView, request: &PlacementRequest, in_flight: &dyn InFlightLoad, id: FileserverId) -> Result<(), Deferral> {
+    let fileserver = fleet.fileservers.get(&id).ok_or_else(|| to_deferral(request, &[ExclusionCause::NotServing]))?;
+    request.exclusion_cause(fleet, in_flight, fileserver).map_or(Ok(()), |cause| Err(to_deferral(request, &[cause])))
+}
+
+/// Returns whether no eligible fileserver is in a rack with fewer replicas than that of `id`.
+#[must_use]
+pub fn is_best_rack(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: i64,
+    in_flight: &dyn InFlightLoad,
+    id: FileserverId,
+) -> bool {
+    let request = PlacementRequest::additional_replica(fleet, repository, bytes, false);
+    let rack_replicas = |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
+    let best =
+        fleet.fileservers.values().filter(|server| request.exclusion_cause(fleet, in_flight, server).is_none()).map(rack_replicas);
+    fleet.fileservers.get(&id).is_some_and(|server| best.min().is_none_or(|fewest| rack_replicas(server) <= fewest))
+}
+
+/// Finds a healthy leaving replica that can be retained instead of creating a new one. Its rack
+/// must be at least as good as any eligible destination's. It needs no free space. `new_rack`
+/// requires a rack without a countable replica.
+#[must_use]
+pub fn find_retainable_replica(
+    fleet: &FleetView,
+    repository: &RepositoryView,
+    bytes: i64,
+    new_rack: bool,
+    in_flight: &dyn InFlightLoad,
+) -> Option<FileserverId> {
+    let racks = fleet.replicas_per_rack(repository);
+    let rack_replicas = |server: &Fileserver| racks.get(&server.rack_id).copied().unwrap_or(0);
+    let leaving = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Leaving);
+    let server = leaving
+        .filter(|replica| repository.is_authoritative(replica))
+        .filter_map(|replica| fleet.fileservers.get(&replica.fileserver_id))
+        .filter(|server| server.counts_for_replication && server.intent == Intent::Serve && is_available(server))
+        .min_by_key(|server| (rack_replicas(server), server.id))?;
+    let fits =
+        if new_rack { rack_replicas(server) == 0 } else { is_best_rack(fleet, repository, bytes, in_flight, server.id) };
+    fits.then_some(server.id)
+}
+
+/// Chooses fileservers for a new repository, best first and in distinct racks where possible.
+/// Returns fewer than requested if there are not enough.
+#[must_use]
+pub fn place_new_repository(fleet: &FleetView, replication_factor: u32, bytes: i64, seed: u64) -> Vec<FileserverId> {
+    complete_placement(fleet, Vec::new(), replication_factor, bytes, seed)
+}
+
+/// Like [`place_new_repository`], but extends an existing selection.
+#[must_use]
+pub fn complete_placement(
+    fleet: &FleetView,
+    mut chosen: Vec<FileserverId>,
+    replication_factor: u32,
+    bytes: i64,
+    seed: u64,
+) -> Vec<FileserverId> {
+    let mut sampler = WeightedSampler::new(seed);
+    let mut request = PlacementRequest::for_new_repository(chosen.iter().copied().collect(), bytes);
+    for fileserver in chosen.iter().filter_map(|id| fleet.fileservers.get(id)) {
+        *request.racks.entry(fileserver.rack_id).or_insert(0) += 1;
+    }
+    while chosen.len() < replication_factor as usize {
+        let Ok(id) = choose(fleet, &request, &NoLoad, &mut sampler) else { break };
+        if let Some(fileserver) = fleet.fileservers.get(&id) {
+            *request.racks.entry(fileserver.rack_id).or_insert(0) += 1;
+        }
+        request.holders.insert(id);
+        chosen.push(id);
+    }
+    chosen
+}
+
+/// Returns why no further fileserver can take a replica of a new repository, or `None` if one can.
+#[must_use]
+pub fn explain_shortfall(fleet: &FleetView, chosen: &[FileserverId], bytes: i64) -> Option<Deferral> {
+    let holders = chosen.iter().copied().collect();
+    let request = PlacementRequest::for_new_repository(holders, bytes);
+    choose(fleet, &request, &NoLoad, &mut WeightedSampler::new(0)).err()
+}
+
+impl PlacementRequest {
+    fn additional_replica(fleet: &FleetView, repository: &RepositoryView, bytes: i64, new_rack: bool) -> Self {
+        Self {
+            holders: repository.replicas.iter().map(|replica| replica.fileserver_id).collect(),
+            racks: fleet.replicas_per_rack(repository),
+            bytes: bytes.max(1),
+            new_rack,
+            move_constraints: None,
+        }
+    }
+
+    fn for_move(
+        fleet: &FleetView,
+        repository: &RepositoryView,
+        bytes: i64,
+        moved_from: FileserverId,
+        fill_below: Option<u128>,
+    ) -> Self {
+        let mut request = Self::additional_replica(fleet, repository, bytes, false);
+        let rack = fleet.fileservers.get(&moved_from).filter(|server| server.counts_for_replication).map(|server| server.rack_id);
+        let mut rack_replicas = 0;
+        if let Some(count) = rack.and_then(|rack| request.racks.get_mut(&rack)) {
+            *count = count.saturating_sub(1);
+            rack_replicas = *count;
+        }
+        request.move_constraints = Some(MoveConstraints { rack_replicas, fill_below });
+        request
+    }
+
+    fn for_new_repository(holders: BTreeSet<FileserverId>, bytes: i64) -> Self {
+        Self { holders, racks: BTreeMap::new(), bytes: bytes.max(1), new_rack: false, move_constraints: None }
+    }
+
+    /// Returns the first reason to exclude a fileserver, in order of relevance to an operator.
+    fn exclusion_cause(&self, fleet: &FleetView, in_flight: &dyn InFlightLoad, server: &Fileserver) -> Option<ExclusionCause> {
+        if self.holders.contains(&server.id) {
+            return Some(ExclusionCause::HasReplica);
+        }
+        if let Some(cause) = ineligibility(server) {
+            return Some(cause);
+        }
+        let rack_replicas = self.racks.get(&server.rack_id).copied().unwrap_or(0);
+        if (self.new_rack && rack_replicas > 0) || self.move_constraints.is_some_and(|constraints| rack_replicas > constraints.rack_replicas) {
+            return Some(ExclusionCause::RackOccupied);
+        }
+        let free_bytes = fleet.available_bytes(server).saturating_sub(in_flight.incoming_bytes(server.id)).max(0);
+        if free_bytes < self.bytes {
+            return Some(ExclusionCause::NoSpace(free_bytes));
+        }
+        let ceiling = self.move_constraints.and_then(|constraints| constraints.fill_below)?;
+        (self.utilization(fleet, in_flight, server) >= ceiling).then_some(ExclusionCause::AboveTarget)
+    }
+
+    /// Returns the utilization with this replica and all transfers in flight, in hundredths of a
+    /// percent.
+    fn utilization(&self, fleet: &FleetView, in_flight: &dyn InFlightLoad, server: &Fileserver) -> u128 {
+        let load = fleet.projected_usage(server) + i128::from(in_flight.incoming_bytes(server.id)) + i128::from(self.bytes);
+        load.max(0).unsigned_abs() * 10_000 / u128::from(server.capacity.unsigned_abs()).max(1)
+    }
+}
+
+fn choose(
+    fleet: &FleetView,
+    request: &PlacementRequest,
+    in_flight: &dyn InFlightLoad,
+    sampler: &mut WeightedSampler,
+) -> Result<FileserverId, Deferral> {
+    let (mut eligible, mut causes) = (Vec::new(), Vec::new());
+    for fileserver in fleet.fileservers.values() {
+        match request.exclusion_cause(fleet, in_flight, fileserver) {
+            None => eligible.push(fileserver),
+            Some(cause) => causes.push(cause),
+        }
+    }
+    let rack_replicas = |server: &Fileserver| request.racks.get(&server.rack_id).copied().unwrap_or(0);
+    let fewest = eligible.iter().map(|server| rack_replicas(server)).min().ok_or_else(|| to_deferral(request, &causes))?;
+    eligible.retain(|server| rack_replicas(server) == fewest);
+    // Limits are temporary but a poor rack choice is permanent, so apply limits only within the
+    // best racks.
+    let unthrottled: Vec<&Fileserver> = eligible.iter().filter(|server| !in_flight.is_at_limit(server)).copied().collect();
+    least_utilized(fleet, request, in_flight, &unthrottled, sampler).ok_or_else(|| {
+        let throttled = eligible.iter().find_map(|server| in_flight.limit_deferral(server.id));
+        throttled.unwrap_or_else(|| to_deferral(request, &causes))
+    })
+}
+
+/// Samples a few candidates weighted by capacity and returns the least utilized after the
+/// reservation.
+fn least_utilized(
+    fleet: &FleetView,
+    request: &PlacementRequest,
+    in_flight: &dyn InFlightLoad,
+    eligible: &[&Fileserver],
+    sampler: &mut WeightedSampler,
+) -> Option<FileserverId> {
+    // Rebalancing favours fileservers furthest below the target. New replicas are spread by
+    // capacity.
+    let ceiling = request.move_constraints.and_then(|constraints| constraints.fill_below);
+    let headroom = |server: &Fileserver| {
+        ceiling.map_or(1, |utilization| utilization.saturating_sub(request.utilization(fleet, in_flight, server)).max(1))
+    };
+    let weights: Vec<u128> = eligible
+        .iter()
+        .map(|server| {
+            u128::from(server.capacity.unsigned_abs()) * u128::from(server.weight.unsigned_abs()) * headroom(server)
+        })
+        .collect();
+    // Compare whole percentages, so that near ties are broken at random.
+    let utilization = |server: &Fileserver| request.utilization(fleet, in_flight, server) / 100;
+    let sampled = sampler.without_replacement(&weights, SAMPLE_SIZE);
+    sampled.into_iter().map(|index| eligible[index]).min_by_key(|server| utilization(server)).map(|server| server.id)
+}
+
+/// Builds the deferral: lack of space if that alone excluded some fileserver, otherwise a count per
+/// cause.
+fn to_deferral(request: &PlacementRequest, causes: &[ExclusionCause]) -> Deferral {
+    let free_sizes =
+        causes.iter().filter_map(|cause| if let ExclusionCause::NoSpace(free_bytes) = cause { Some(*free_bytes) } else { None });
+    if let Some(placeable) = free_sizes.max() {
+        return Deferral::NotEnoughSpace { needed: request.bytes, placeable };
+    }
+    let mut counts: BTreeMap<ExclusionCause, u32> = BTreeMap::new();
+    for cause in causes {
+        *counts.entry(*cause).or_insert(0) += 1;
+    }
+    let causes = counts.into_iter().map(|(cause, count)| (cause.description().to_owned(), count)).collect();
+    Deferral::NoDestination { causes }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,299 @@
+//! Plans a repair for one finding: step, source, destination, size and deadline.
+//!
+//! A plan leaves no choices to the worker. If there is none, a deferral explains why. The planner
+//! does not check whether the finding still applies; the worker re-runs the goal before calling an
+//! agent.
+
+use super::file::Repair;
+use super::placement;
+use super::in_flight::{NoLoad, InFlightLoad};
+use super::view::{FleetView, RepositoryView, is_available};
+use trued_model::attempt::{Plan, Step};
+use trued_model::finding::{Deferral, Finding, PriorityClass};
+use trued_model::fleet::{Fileserver, Health, Intent, ReplicaState};
+use trued_model::id::FileserverId;
+
+mod removal;
+mod exec;
+
+/// The built-in goal that only a replica in a new rack can satisfy. Adding one in an occupied rack
+/// would repeat forever.
+const RACK_DIVERSITY_GOAL: &str = "racks-differ";
+
+/// Salvage downloads every replica, so it is not planned for a finding that has already failed this
+/// many times.
+const MAX_SALVAGE_ATTEMPTS: i32 = 3;
+
+/// Plans the repair of a finding.
+///
+/// # Errors
+/// Returns a deferral if no plan is possible.
+pub fn plan(finding: &Finding, repair: &Repair, fleet: &FleetView, seed: u64) -> Result<Plan, Deferral> {
+    plan_with_load(finding, repair, fleet, &NoLoad, seed)
+}
+
+/// Like [`plan`], but prefers sources and destinations that are not at their limits.
+///
+/// # Errors
+/// Returns a deferral if no plan is possible.
+pub fn plan_with_load(
+    finding: &Finding,
+    repair: &Repair,
+    fleet: &FleetView,
+    in_flight: &dyn InFlightLoad,
+    seed: u64,
+) -> Result<Plan, Deferral> {
+    if repair.step == Step::Purge {
+        return removal::purge(finding, repair, fleet, in_flight);
+    }
+    if repair.step == Step::RecoverPush {
+        return plan_push_recovery(finding, repair, fleet);
+    }
+    if repair.step == Step::Exec {
+        return exec::plan(finding, repair, fleet, in_flight);
+    }
+    let repository =
+        finding.subject.repository().and_then(|id| fleet.repositories.get(&id)).ok_or_else(subject_missing)?;
+    let planner = Planner { finding, repair, fleet, repository, in_flight };
+    if repair.step == Step::Replicate
+        && let Some(plan) = planner.retain_leaving_replica()
+    {
+        return Ok(plan);
+    }
+    let destination = match repair.step {
+        Step::Replicate => planner.replicate_destination(seed)?,
+        Step::Move => planner.move_destination(seed)?,
+        Step::Resync | Step::Verify | Step::Scrub | Step::Repack => planner.subject_fileserver()?,
+        Step::Resume => planner.unfinished_fileserver()?,
+        // Only `Remove` reaches this arm. The other steps returned above.
+        Step::Remove | Step::Purge | Step::RecoverPush | Step::Exec => planner.removal_fileserver()?,
+    };
+    let source = match repair.step {
+        Step::Verify
+        | Step::Scrub
+        | Step::Repack
+        | Step::Resume
+        | Step::Remove
+        | Step::Purge
+        | Step::RecoverPush
+        | Step::Exec => None,
+        // A resync without a source is a salvage.
+        Step::Resync if planner.needs_salvage() && finding.tries < MAX_SALVAGE_ATTEMPTS => None,
+        Step::Resync | Step::Replicate | Step::Move => Some(planner.choose_source(destination)?),
+    };
+    Ok(planner.build_plan(source, destination))
+}
+
+/// Plans push recovery. It involves all of the repository's fileservers, so the plan names none.
+fn plan_push_recovery(finding: &Finding, repair: &Repair, fleet: &FleetView) -> Result<Plan, Deferral> {
+    let view = finding.subject.repository().and_then(|id| fleet.repositories.get(&id)).ok_or_else(subject_missing)?;
+    let bytes = view.repository.bytes.max(0);
+    Ok(Plan {
+        step: Step::RecoverPush,
+        repository_id: Some(view.repository.id),
+        source_id: None,
+        destination_id: None,
+        bytes: 0,
+        deadline_ms: repair.deadline.for_bytes(bytes),
+        bytes_per_second: repair.throttle.bytes_per_second,
+        write_lock: false,
+        path: None,
+    })
+}
+
+mod relocation;
+
+struct Planner<'a> {
+    finding: &'a Finding,
+    repair: &'a Repair,
+    fleet: &'a FleetView,
+    repository: &'a RepositoryView,
+    in_flight: &'a dyn InFlightLoad,
+}
+
+impl Planner<'_> {
+    fn build_plan(&self, source_id: Option<FileserverId>, destination_id: FileserverId) -> Plan {
+        let bytes = self.repository.repository.bytes.max(0);
+        Plan {
+            step: self.repair.step,
+            repository_id: Some(self.repository.repository.id),
+            source_id,
+            destination_id: Some(destination_id),
+            bytes,
+            deadline_ms: self.repair.deadline.for_bytes(bytes),
+            bytes_per_second: self.repair.throttle.bytes_per_second,
+            // Checks and maintenance never block pushes.
+            write_lock: !self.repair.is_preemptible() && self.finding.ineffective >= self.repair.retry.lock_after,
+            path: None,
+        }
+    }
+
+    /// Returns the fileserver of the finding's replica.
+    fn subject_fileserver(&self) -> Result<FileserverId, Deferral> {
+        let id = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        let replica = self.repository.replica_on(id).ok_or_else(subject_missing)?;
+        if !matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving) {
+            return Err(subject_missing());
+        }
+        self.check_available(id)
+    }
+
+    /// Returns the fileserver of an unfinished copy or removal.
+    fn unfinished_fileserver(&self) -> Result<FileserverId, Deferral> {
+        let id = self.finding.subject.fileserver().ok_or_else(subject_missing)?;
+        let replica = self.repository.replica_on(id).ok_or_else(subject_missing)?;
+        if !matches!(replica.state, ReplicaState::Creating | ReplicaState::Removing) {
+            return Err(subject_missing());
+        }
+        self.check_available(id)
+    }
+
+    /// Checks that a fileserver is online, has its original root directory and is below its limits.
+    fn check_available(&self, id: FileserverId) -> Result<FileserverId, Deferral> {
+        check_reachable(self.fleet, id)?;
+        self.in_flight.limit_deferral(id).map_or(Ok(id), Err)
+    }
+
+    /// Plans to retain a leaving replica that is needed again. The plan has no source and copies
+    /// nothing. Its fileserver cannot take a new replica, so this may be the only option. Not used
+    /// for a last replica, because retaining it adds no redundancy.
+    fn retain_leaving_replica(&self) -> Option<Plan> {
+        let hints = &self.finding.hints;
+        let bytes = hints.bytes.unwrap_or(0).max(self.repository.repository.bytes);
+        let new_rack = self.finding.goal == RACK_DIVERSITY_GOAL;
+        let id = placement::find_retainable_replica(self.fleet, self.repository, bytes, new_rack, self.in_flight)?;
+        let permitted = hints.destination_id.is_none_or(|permitted| permitted == id) && self.finding.priority_class != PriorityClass::LastReplica;
+        permitted.then(|| Plan { bytes: 0, ..self.build_plan(None, id) })
+    }
+
+    /// Chooses the destination of a new replica: the goal's hint, else an unfinished replica in an
+    /// equally good rack, else a new placement.
+    fn replicate_destination(&self, seed: u64) -> Result<FileserverId, Deferral> {
+        let bytes = self.finding.hints.bytes.unwrap_or(0).max(self.repository.repository.bytes);
+        let new_rack = self.finding.goal == RACK_DIVERSITY_GOAL;
+        let (fleet, repository, in_flight) = (self.fleet, self.repository, self.in_flight);
+        let check = |id| placement::check_destination(fleet, repository, bytes, new_rack, in_flight, id);
+        if let Some(id) = self.finding.hints.destination_id {
+            if repository.replica_on(id).is_some_and(|replica| replica.state != ReplicaState::Creating) {
+                return Err(Deferral::NoDestination {
+                    causes: vec![("already storing the repository".to_owned(), 1)],
+                });
+            }
+            return check(id).and_then(|()| in_flight.limit_deferral(id).map_or(Ok(id), Err));
+        }
+        let unfinished = repository.replicas.iter().filter(|replica| replica.state == ReplicaState::Creating);
+        let mut unfinished = unfinished.map(|replica| replica.fileserver_id);
+        let resumable = unfinished
+            .find(|id| check(*id).is_ok() && placement::is_best_rack(fleet, repository, bytes, in_flight, *id));
+        match resumable {
+            Some(id) => in_flight.limit_deferral(id).map_or(Ok(id), Err),
+            None => placement::choose_destination_with_load(fleet, repository, bytes, new_rack, in_flight, seed),
+        }
+    }
+
+    /// Chooses the least used reachable source that has the authoritative checksum. A hinted source
+    /// comes first and a quiesced one last. Unverified replicas are used only if there is no
+    /// verified one.
+    fn choose_source(&self, destination: FileserverId) -> Result<FileserverId, Deferral> {
+        let mut candidates: Vec<&Fileserver> = self
+            .repository
+            .replicas
+            .iter()
+            .filter(|replica| self.repository.is_authoritative(replica) && replica.fileserver_id != destination)
+            .filter_map(|replica| self.fleet.fileservers.get(&replica.fileserver_id))
+            .filter(|fileserver| is_available(fileserver))
+            .collect();
+        if candidates.is_empty() {
+            return Err(self.no_source());
+        }
+        if candidates.iter().any(|server| self.is_verified(server.id)) {
+            candidates.retain(|server| self.is_verified(server.id));
+        }
+        // Resume from the same source, because another source has different pack files.
+        let unfinished = self.repository.replica_on(destination).and_then(|replica| replica.copied_from);
+        let hint = self.finding.hints.source_id.or(unfinished);
+        let usage = |id| self.fleet.recent_sources.get(id).saturating_add(self.in_flight.source_attempts(id));
+        // An evacuating fileserver is a candidate for every transfer and never a destination, so it
+        // has free slots when the others do not. Wait for them rather than give it more than its
+        // share.
+        let fair_share = candidates.iter().filter(|server| server.intent == Intent::Serve).map(|server| usage(server.id)).max();
+        if let Some(share) = fair_share.filter(|_| self.finding.priority_class != PriorityClass::LastReplica) {
+            candidates.retain(|server| {
+                server.intent != Intent::Evacuate || hint == Some(server.id) || usage(server.id) <= share
+            });
+        }
+        let throttled = candidates.iter().find_map(|server| self.in_flight.limit_deferral(server.id));
+        candidates.retain(|server| self.in_flight.limit_deferral(server.id).is_none());
+        candidates.into_iter()
+            .min_by_key(|server| {
+                let not_hinted = hint != Some(server.id);
+                (
+                    not_hinted,
+                    server.intent == Intent::Quiesce,
+                    usage(server.id),
+                    self.in_flight.active_attempts(server.id),
+                    server.load,
+                    server.id,
+                )
+            })
+            .map(|server| server.id)
+            .ok_or_else(|| throttled.unwrap_or(Deferral::NoSource))
+    }
+}
+
+impl Planner<'_> {
+    fn is_verified(&self, fileserver_id: FileserverId) -> bool {
+        self.repository.replica_on(fileserver_id).is_some_and(|replica| replica.verified_at.is_some())
+    }
+
+    /// Whether no replica is healthy, even on an offline fileserver, and at least one is corrupt. A
+    /// corrupt replica has no recorded checksum and may still have the authoritative refs; a
+    /// diverged replica does not.
+    fn needs_salvage(&self) -> bool {
+        let RepositoryView { repository, replicas, .. } = self.repository;
+        repository.checksum.is_some()
+            && !replicas.iter().any(|replica| self.repository.is_authoritative(replica))
+            && replicas.iter().any(|replica| {
+                matches!(replica.state, ReplicaState::Live | ReplicaState::Leaving)
+                    && !replica.in_sync
+                    && replica.checksum.is_none()
+            })
+    }
+
+    /// Explains the lack of a source: either the healthy replicas are unreachable, or there are
+    /// none and an operator must intervene.
+    fn no_source(&self) -> Deferral {
+        let is_healthy = |replica| self.repository.is_authoritative(replica);
+        if self.repository.repository.checksum.is_none() || self.repository.replicas.iter().any(is_healthy) {
+            return Deferral::NoSource;
+        }
+        if self.repair.step != Step::Resync && self.needs_salvage() {
+            // Only the resync can determine whether the repository is recoverable.
+            return Deferral::NoSource;
+        }
+        let reason = "unrecoverable: no replica has the authoritative checksum; nothing will be removed";
+        Deferral::Stuck { reason: reason.to_owned() }
+    }
+}
+
+/// Checks that a fileserver is online and has its original root directory.
+fn check_reachable(fleet: &FleetView, id: FileserverId) -> Result<(), Deferral> {
+    let fileserver = fleet.fileservers.get(&id).ok_or_else(subject_missing)?;
+    if fileserver.health != Health::Online {
+        return Err(Deferral::FileserverDown { fileserver: fileserver.name.clone() });
+    }
+    if fileserver.empty_since.is_some() {
+        // The disk may be unmounted. Writing to the mount point would mask the real data.
+        return Err(Deferral::NoDestination { causes: vec![("with an empty root".to_owned(), 1)] });
+    }
+    Ok(())
+}
+
+/// Returns the deferral for a subject that no longer exists. The next evaluation closes its
+/// finding.
+fn subject_missing() -> Deferral {
+    Deferral::NoDestination { causes: vec![("no longer storing this replica".to_owned(), 1)] }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,285 @@
+use super::*;
+use trued_model::checksum::Checksum;
+use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
+use crate::testing::{replica_finding, finding, fleet, repair, replica, repository, under_replicated};
+
+fn fileserver_mut(fleet: &mut FleetView, id: i64) -> &mut Fileserver {
+    fleet.fileservers.get_mut(&FileserverId(id)).unwrap()
+}
+
+fn fleet_with(racks: i64, fileservers: i64, view: RepositoryView) -> FleetView {
+    let mut fleet = fleet(racks, fileservers);
+    fleet.repositories.insert(view.repository.id, view);
+    fleet
+}
+
+fn mark_stale(view: &mut RepositoryView, on: i64) {
+    let replica = view.replicas.iter_mut().find(|entry| entry.fileserver_id.0 == on).unwrap();
+    (replica.in_sync, replica.checksum) = (false, Some(Checksum { key: 1, sum: [9; 32] }));
+}
+
+#[test]
+fn resyncs_from_least_loaded_healthy_replica() {
+    let mut view = repository(1, &[1, 2, 3]);
+    mark_stale(&mut view, 1);
+    let mut fleet = fleet_with(3, 3, view);
+    fileserver_mut(&mut fleet, 2).load = 900;
+    let plan = plan(&replica_finding(1, Step::Resync, 1, 1), &repair(Step::Resync), &fleet, 1).unwrap();
+    assert_eq!((plan.source_id, plan.destination_id), (Some(FileserverId(3)), Some(FileserverId(1))));
+    assert_eq!((plan.bytes, plan.deadline_ms, plan.write_lock), (10, 60_000, false));
+}
+
+#[test]
+fn source_must_be_healthy_and_reachable() {
+    let mut view = repository(1, &[1, 2, 3, 4]);
+    mark_stale(&mut view, 1);
+    mark_stale(&mut view, 2);
+    view.replicas[2].state = ReplicaState::Removing;
+    let mut fleet = fleet_with(4, 4, view);
+    let finding = replica_finding(1, Step::Resync, 1, 1);
+    let planned =
+        |fleet: &FleetView| plan(&finding, &repair(Step::Resync), fleet, 1).map(|plan| plan.source_id);
+    assert_eq!(planned(&fleet), Ok(Some(FileserverId(4))));
+    fileserver_mut(&mut fleet, 4).health = Health::Suspect;
+    assert_eq!(planned(&fleet), Err(Deferral::NoSource));
+    fileserver_mut(&mut fleet, 4).health = Health::Online;
+    fileserver_mut(&mut fleet, 4).empty_since = Some(1);
+    assert_eq!(planned(&fleet), Err(Deferral::NoSource));
+}
+
+#[test]
+fn in_sync_flag_without_checksum_is_not_a_source() {
+    let mut view = repository(1, &[1, 2]);
+    mark_stale(&mut view, 1);
+    view.replicas[1].checksum = None;
+    let fleet = fleet_with(3, 3, view);
+    let finding = replica_finding(1, Step::Resync, 1, 1);
+    let Err(Deferral::Stuck { reason }) = plan(&finding, &repair(Step::Resync), &fleet, 1) else {
+        panic!("expected a stuck finding");
+    };
+    assert!(reason.starts_with("unrecoverable:"), "{reason}");
+}
+
+#[test]
+fn salvage_requires_no_healthy_replica_and_is_limited() {
+    let planned = |corrupt: usize, attempts| {
+        let mut view = repository(1, &[1, 2, 3]);
+        for replica in &mut view.replicas[..corrupt] {
+            (replica.in_sync, replica.checksum) = (false, None);
+        }
+        let mut fleet = fleet_with(3, 3, view);
+        fileserver_mut(&mut fleet, 3).health = Health::Offline;
+        let mut finding = replica_finding(1, Step::Resync, 1, 1);
+        finding.tries = attempts;
+        plan(&finding, &repair(Step::Resync), &fleet, 1).map(|plan| plan.source_id)
+    };
+    assert_eq!(planned(2, 0), Err(Deferral::NoSource));
+    assert_eq!(planned(3, 0), Ok(None));
+    assert!(matches!(planned(3, super::MAX_SALVAGE_ATTEMPTS), Err(Deferral::Stuck { .. })));
+}
+
+#[test]
+fn prefers_evacuating_source_over_quiesced() {
+    let mut fleet = fleet_with(4, 4, repository(1, &[1, 2]));
+    fileserver_mut(&mut fleet, 1).intent = Intent::Quiesce;
+    (fileserver_mut(&mut fleet, 2).intent, fileserver_mut(&mut fleet, 2).counts_for_replication, fileserver_mut(&mut fleet, 2).load) =
+        (Intent::Evacuate, false, 5_000);
+    let source =
+        |fleet: &FleetView| plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, 1).unwrap().source_id;
+    assert_eq!(source(&fleet), Some(FileserverId(2)));
+    fileserver_mut(&mut fleet, 2).health = Health::Offline;
+    assert_eq!(source(&fleet), Some(FileserverId(1)));
+}
+
+#[test]
+fn deferral_names_unreachable_fileserver() {
+    let mut fleet = fleet_with(3, 3, repository(1, &[1, 2, 3]));
+    fileserver_mut(&mut fleet, 1).health = Health::Offline;
+    for step in [Step::Resync, Step::Verify] {
+        let result = plan(&replica_finding(1, step, 1, 1), &repair(step), &fleet, 1);
+        assert_eq!(result, Err(Deferral::FileserverDown { fileserver: "fs-01".to_owned() }));
+    }
+}
+
+#[test]
+fn does_not_write_to_unconfirmed_empty_root() {
+    let mut fleet = fleet_with(3, 3, repository(1, &[1, 2, 3]));
+    fileserver_mut(&mut fleet, 1).empty_since = Some(1);
+    let result = plan(&replica_finding(1, Step::Resync, 1, 1), &repair(Step::Resync), &fleet, 1);
+    assert!(matches!(result, Err(Deferral::NoDestination { .. })), "{result:?}");
+}
+
+#[test]
+fn verify_needs_no_source_or_write_lock() {
+    let fleet = fleet_with(3, 3, repository(1, &[1]));
+    let mut finding = replica_finding(1, Step::Verify, 1, 1);
+    finding.ineffective = 1_000;
+    let plan = plan(&finding, &repair(Step::Verify), &fleet, 1).unwrap();
+    assert_eq!((plan.source_id, plan.destination_id, plan.write_lock), (None, Some(FileserverId(1)), false));
+}
+
+#[test]
+fn takes_write_lock_after_ineffective_attempts() {
+    let fleet = fleet_with(3, 3, repository(1, &[1, 2]));
+    let mut finding = under_replicated(1, 1);
+    for (ineffective, locks) in [(4, false), (5, true), (6, true)] {
+        finding.ineffective = ineffective;
+        assert_eq!(plan(&finding, &repair(Step::Replicate), &fleet, 1).unwrap().write_lock, locks);
+    }
+}
+
+#[test]
+fn resumes_unfinished_copy_if_still_eligible() {
+    let mut view = repository(1, &[1, 2]);
+    view.replicas.push(replica(1, 6));
+    view.replicas[2].state = ReplicaState::Creating;
+    let mut fleet = fleet_with(3, 9, view);
+    let plan_for =
+        |fleet: &FleetView, seed| plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, seed).unwrap();
+    assert!((0..50).all(|seed| plan_for(&fleet, seed).destination_id == Some(FileserverId(6))));
+    fileserver_mut(&mut fleet, 6).intent = Intent::Quiesce;
+    assert!((0..50).all(|seed| matches!(plan_for(&fleet, seed).destination_id, Some(FileserverId(3 | 9)))));
+}
+
+#[test]
+fn unverified_source_is_last_resort() {
+    let mut view = repository(1, &[1, 2]);
+    view.replicas.push(replica(1, 6));
+    (view.replicas[2].state, view.replicas[2].copied_from) = (ReplicaState::Creating, Some(FileserverId(1)));
+    let mut fleet = fleet_with(3, 9, view);
+    fileserver_mut(&mut fleet, 2).load = 900;
+    let source =
+        |fleet: &FleetView| plan(&under_replicated(1, 1), &repair(Step::Replicate), fleet, 1).unwrap().source_id;
+    assert_eq!(source(&fleet), Some(FileserverId(1)), "a copy resumes from its original source");
+    let mark_unverified = |fleet: &mut FleetView, index: usize| {
+        fleet.repositories.get_mut(&RepositoryId(1)).unwrap().replicas[index].verified_at = None;
+    };
+    mark_unverified(&mut fleet, 0);
+    assert_eq!(source(&fleet), Some(FileserverId(2)));
+    mark_unverified(&mut fleet, 1);
+    assert_eq!(source(&fleet), Some(FileserverId(1)), "an unverified source is the last resort");
+}
+
+#[test]
+fn abandons_unfinished_copy_in_occupied_rack() {
+    let mut view = repository(1, &[1, 2]);
+    view.replicas.push(replica(1, 4));
+    view.replicas[2].state = ReplicaState::Creating;
+    let fleet = fleet_with(3, 9, view);
+    let plan_for = |seed| {
+        plan(&under_replicated(1, 1), &repair(Step::Replicate), &fleet, seed).unwrap().destination_id.unwrap()
+    };
+    assert!((0..50).all(|seed| plan_for(seed).0 % 3 == 0), "rack 3 has no replica");
+}
+
+#[test]
+fn rack_diversity_goal_requires_new_rack() {
+    let fleet = fleet_with(2, 6, repository(1, &[1, 2, 3]));
+    let mut finding = under_replicated(1, 1);
+    assert!(plan(&finding, &repair(Step::Replicate), &fleet, 1).is_ok());
+    finding.goal = "racks-differ".to_owned();
+    assert_eq!(
+        plan(&finding, &repair(Step::Replicate), &fleet, 1).unwrap_err().to_string(),
+        "no fileserver is eligible for the replica: 3 already storing the repository, 3 in a rack that has a replica"
+    );
+}
+
+#[test]
+fn honours_source_and_destination_hints() {
+    let mut fleet = fleet_with(3, 9, repository(1, &[1, 2]));
+    let mut finding = under_replicated(1, 1);
+    finding.hints.source_id = Some(FileserverId(2));
+    finding.hints.destination_id = Some(FileserverId(9));
+    let planned = plan(&finding, &repair(Step::Replicate), &fleet, 1).unwrap();
+    assert_eq!((planned.source_id, planned.destination_id), (Some(FileserverId(2)), Some(FileserverId(9))));
+    fileserver_mut(&mut fleet, 9).health = Health::Offline;
+    let result = plan(&finding, &repair(Step::Replicate), &fleet, 1);
+    assert_eq!(result.unwrap_err().to_string(), "no fileserver is eligible for the replica: 1 not online");
+    finding.hints.destination_id = Some(FileserverId(1));
+    let result = plan(&finding, &repair(Step::Replicate), &fleet, 1);
+    assert_eq!(
+        result.unwrap_err().to_string(),
+        "no fileserver is eligible for the replica: 1 already storing the repository"
+    );
+}
+
+#[test]
+fn missing_subject_has_no_plan() {
+    let fleet = fleet_with(3, 3, repository(1, &[1]));
+    for finding in [replica_finding(1, Step::Resync, 1, 2), replica_finding(1, Step::Resync, 7, 1)] {
+        let result = plan(&finding, &repair(Step::Resync), &fleet, 1);
+        assert!(matches!(result, Err(Deferral::NoDestination { .. })), "{result:?}");
+    }
+}
+
+#[test]
+fn push_recovery_plan_names_no_fileserver() {
+    let mut fleet = fleet_with(3, 3, repository(1, &[1, 2, 3]));
+    fileserver_mut(&mut fleet, 1).health = Health::Offline;
+    let finding = finding(1, Step::RecoverPush, Subject::Repository(RepositoryId(1)));
+    let planned = plan(&finding, &repair(Step::RecoverPush), &fleet, 1).unwrap();
+    assert_eq!((planned.repository_id, planned.destination_id), (Some(RepositoryId(1)), None));
+    assert!(!planned.write_lock);
+}
+
+/// Builds four racks. Fileserver 1 is evacuating, and the replica on 2 is leaving after a move
+/// to 4.
+fn drained() -> FleetView {
+    let mut view = repository(1, &[1, 2, 3, 4]);
+    view.replicas[1].state = ReplicaState::Leaving;
+    let mut fleet = fleet_with(4, 4, view);
+    (fileserver_mut(&mut fleet, 1).intent, fileserver_mut(&mut fleet, 1).counts_for_replication) = (Intent::Evacuate, false);
+    fleet
+}
+
+#[test]
+fn retains_leaving_replica_when_needed_again() {
+    let mut fleet = drained();
+    (fileserver_mut(&mut fleet, 2).disk_used, fileserver_mut(&mut fleet, 2).disk_free) = (1_000, 0);
+    let planned = plan(&under_replicated(1, 1), &repair(Step::Replicate), &fleet, 1).unwrap();
+    assert_eq!((planned.source_id, planned.destination_id, planned.bytes), (None, Some(FileserverId(2)), 0));
+    let moved = plan(&replica_finding(1, Step::Move, 1, 3), &repair(Step::Move), &fleet, 1);
+    assert!(matches!(moved, Err(Deferral::NoDestination { .. })), "a move must not target it: {moved:?}");
+}
+
+#[test]
+fn does_not_retain_unsuitable_leaving_replica() {
+    type Fault = fn(&mut FleetView, &mut Finding);
+    let faults: [(&str, Fault); 7] = [
+        ("out of sync", |fleet, _| mark_stale(fleet.repositories.get_mut(&RepositoryId(1)).unwrap(), 2)),
+        ("removal in progress", |fleet, _| {
+            fleet.repositories.get_mut(&RepositoryId(1)).unwrap().replicas[1].state = ReplicaState::Removing;
+        }),
+        ("fileserver evacuating", |fleet, _| fileserver_mut(fleet, 2).intent = Intent::Evacuate),
+        ("fileserver does not count", |fleet, _| fileserver_mut(fleet, 2).counts_for_replication = false),
+        ("fileserver unreachable", |fleet, _| fileserver_mut(fleet, 2).health = Health::Suspect),
+        ("another destination is hinted", |_, finding| finding.hints.destination_id = Some(FileserverId(3))),
+        ("last replica", |_, finding| finding.priority_class = PriorityClass::LastReplica),
+    ];
+    for (label, inject) in faults {
+        let (mut fleet, mut finding) = (drained(), under_replicated(1, 1));
+        inject(&mut fleet, &mut finding);
+        let result = plan(&finding, &repair(Step::Replicate), &fleet, 1);
+        assert!(matches!(result, Err(Deferral::NoDestination { .. })), "{label}: {result:?}");
+    }
+}
+
+#[test]
+fn prefers_new_rack_over_retaining_leaving_replica() {
+    // Each rack has fileservers n and n + 3.
+    let mut view = repository(1, &[1, 2, 4]);
+    view.replicas[2].state = ReplicaState::Leaving;
+    let mut fleet = fleet_with(3, 6, view);
+    let mut finding = under_replicated(1, 1);
+    let planned = |fleet: &FleetView, finding: &Finding| {
+        plan(finding, &repair(Step::Replicate), fleet, 1).map(|plan| plan.destination_id.unwrap().0)
+    };
+    assert!(matches!(planned(&fleet, &finding), Ok(3 | 6)), "rack 3 has no replica");
+    for full in [3, 6] {
+        (fileserver_mut(&mut fleet, full).disk_used, fileserver_mut(&mut fleet, full).disk_free) = (1_000, 0);
+    }
+    assert_eq!(planned(&fleet, &finding), Ok(4), "as good as fileserver 5, and needs no copy");
+    finding.goal = "racks-differ".to_owned();
+    assert!(planned(&fleet, &finding).is_err(), "the goal requires a new rack");
+}

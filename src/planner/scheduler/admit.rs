@@ -1,0 +1,297 @@
+//! Admission decisions for one dispatch round.
+//!
+//! [`admit`] decides every finding in a snapshot. It never exceeds a limit, allows at most one
+//! attempt per repository, and starts an attempt whenever one can start. It writes nothing. If the
+//! database later rejects a decision, the next round decides again.
+
+use super::limits::LimitTracker;
+use super::order::FindingOrder;
+use trued_model::Millis;
+use trued_model::attempt::{Attempt, Plan, Step};
+use trued_model::finding::{Deferral, Finding, PriorityClass, Subject};
+use trued_model::id::AttemptId;
+use crate::plan::plan_with_load;
+use crate::view::FleetView;
+use crate::{Repair, RepairSet};
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+
+/// After this many ineffective attempts, other findings for the same subject go first, since one of
+/// them may be the real fix.
+pub const DEPRIORITIZE_AFTER: i32 = 3;
+
+/// The input to a dispatch round.
+#[derive(Debug, Clone)]
+pub struct SchedulerInput<'a> {
+    /// Ready findings from the head of each priority class, in any order.
+    pub findings: &'a [Finding],
+    /// The fleet snapshot.
+    pub fleet: &'a FleetView,
+    /// Live attempts.
+    pub running: &'a [Attempt],
+    /// All repairs.
+    pub repairs: &'a RepairSet,
+    /// Attempts admitted in the last minute, by repair.
+    pub started: &'a BTreeMap<String, u32>,
+    /// Fleet-wide limit on attempts in flight. Last-replica repairs have a separate limit of the
+    /// same size.
+    pub fleet_in_flight: u32,
+    /// Time of the snapshot.
+    pub now: Millis,
+    /// Seed for all random choices.
+    pub seed: u64,
+}
+
+/// The decision for one finding.
+#[derive(Debug, Clone, PartialEq)]
+pub enum Admission {
+    /// Start the repair.
+    Admit {
+        /// Index in `findings`.
+        finding: usize,
+        /// The plan to execute.
+        plan: Plan,
+    },
+    /// Defer the repair.
+    Defer {
+        /// Index in `findings`.
+        finding: usize,
+        /// The reason for deferring.
+        deferral: Deferral,
+        /// When to reconsider the finding. `None` keeps it ready.
+        until: Option<Millis>,
+    },
+    /// Cancel a preemptible attempt that blocks the finding. The next round decides the finding.
+    Preempt {
+        /// Index in `findings`. The finding stays ready.
+        finding: usize,
+        /// The attempt to cancel.
+        attempt: AttemptId,
+    },
+}
+
+impl Admission {
+    /// Returns the index of the decided finding.
+    #[must_use]
+    pub const fn finding(&self) -> usize {
+        match self {
+            Self::Admit { finding, .. } | Self::Defer { finding, .. } | Self::Preempt { finding, .. } => {
+                *finding
+            }
+        }
+    }
+}
+
+/// Returns how long to wait before reconsidering a deferred finding.
+///
+/// `None` keeps the finding ready, because a limit can free up at any moment. Such findings do not
+/// starve others: each repair has its own queue head, and shared priority classes are read past
+/// their heads. Other deferrals leave the head of the queue, so that blocked findings do not hide
+/// runnable ones.
+#[must_use]
+pub const fn recheck_delay(deferral: &Deferral) -> Option<Millis> {
+    match deferral {
+        Deferral::RepairAtLimit { .. }
+        | Deferral::FileserverAtLimit { .. }
+        | Deferral::RackAtLimit { .. }
+        | Deferral::FleetAtLimit { .. } => None,
+        Deferral::RepositoryBusy | Deferral::SubjectBusy => Some(5_000),
+        Deferral::FileserverDown { .. } | Deferral::QuorumAtRisk | Deferral::ReplicaNeeded { .. } => {
+            Some(10_000)
+        }
+        Deferral::NoSource | Deferral::NoDestination { .. } | Deferral::CoolingDown { .. } => Some(15_000),
+        Deferral::NotEnoughSpace { .. }
+        | Deferral::Paused { .. }
+        | Deferral::BreakerTripped { .. }
+        | Deferral::Stuck { .. }
+        | Deferral::Undone { .. }
+        | Deferral::AwaitingConfirmation { .. } => Some(60_000),
+    }
+}
+
+/// Returns one decision per finding. Deterministic for the same input.
+#[must_use]
+pub fn admit(input: &SchedulerInput<'_>) -> Vec<Admission> {
+    let mut round = DispatchRound::new(input);
+    let mut order = FindingOrder::new(input.findings, input.seed);
+    let mut decisions = Vec::with_capacity(input.findings.len());
+    let mut admitted = false;
+    while let Some(finding) = order.next(admitted) {
+        admitted = false;
+        for finding in round.rivals_of(finding).into_iter().chain([finding]) {
+            if !round.decided.insert(finding) {
+                continue;
+            }
+            let decision = round.decide(finding).unwrap_or_else(|deferral| round.defer(finding, deferral));
+            admitted |= matches!(decision, Admission::Admit { .. });
+            decisions.push(decision);
+        }
+    }
+    decisions
+}
+
+/// Whether a finding takes precedence over checks and maintenance of its repository, whatever their
+/// priority.
+///
+/// A repair that keeps failing loses this right: it may need a check to finish and expose a corrupt
+/// source.
+fn restores_redundancy(finding: &Finding, repairs: &RepairSet) -> bool {
+    let repair = finding.repair.as_ref().and_then(|name| repairs.get(name));
+    repair.is_some_and(|repair| matches!(repair.step, Step::Resync | Step::Replicate))
+        && finding.tries.saturating_add(finding.ineffective) < DEPRIORITIZE_AFTER
+}
+
+/// Groups findings by subject, for the subjects whose findings may be decided out of priority
+/// order.
+fn rivals(findings: &[Finding], repairs: &RepairSet) -> BTreeMap<Subject, Vec<usize>> {
+    let reordered =
+        findings.iter().filter(|candidate| candidate.ineffective >= DEPRIORITIZE_AFTER || restores_redundancy(candidate, repairs));
+    let mut rivals: BTreeMap<Subject, Vec<usize>> =
+        reordered.map(|candidate| (candidate.subject.exclusion_key(), Vec::new())).collect();
+    if rivals.is_empty() {
+        return rivals;
+    }
+    for (index, finding) in findings.iter().enumerate() {
+        if let Some(indexes) = rivals.get_mut(&finding.subject.exclusion_key()) {
+            indexes.push(index);
+        }
+    }
+    rivals
+}
+
+struct DispatchRound<'a> {
+    input: &'a SchedulerInput<'a>,
+    limits: LimitTracker<'a>,
+    /// The live attempt of each repository, fileserver and key.
+    attempts: BTreeMap<Subject, &'a Attempt>,
+    /// Subjects reserved in this round by an admission or a preemption.
+    reserved: BTreeSet<Subject>,
+    /// See [`rivals`].
+    rivals: BTreeMap<Subject, Vec<usize>>,
+    decided: BTreeSet<usize>,
+}
+
+impl<'a> DispatchRound<'a> {
+    fn new(input: &'a SchedulerInput<'a>) -> Self {
+        Self {
+            input,
+            limits: LimitTracker::new(input.fleet, input.fleet_in_flight, input.running, input.started),
+            attempts: input.running.iter().map(|candidate| (candidate.subject.exclusion_key(), candidate)).collect(),
+            reserved: BTreeSet::new(),
+            rivals: rivals(input.findings, input.repairs),
+            decided: BTreeSet::new(),
+        }
+    }
+
+    /// Findings about the same subject that are decided before this one: those with fewer
+    /// ineffective attempts, and those that would preempt it as soon as it started.
+    fn rivals_of(&self, index: usize) -> Vec<usize> {
+        let findings = self.input.findings;
+        let candidate = &findings[index];
+        let Some(indexes) = self.rivals.get(&candidate.subject.exclusion_key()) else { return Vec::new() };
+        let preemptible = self.repair_of(candidate).is_ok_and(Repair::is_preemptible);
+        let goes_first = |other: &Finding| {
+            (candidate.ineffective >= DEPRIORITIZE_AFTER && other.ineffective < candidate.ineffective)
+                || (preemptible && restores_redundancy(other, self.input.repairs))
+        };
+        let mut before: Vec<usize> =
+            indexes.iter().copied().filter(|other| goes_first(&findings[*other])).collect();
+        before
+            .sort_by_key(|other| (findings[*other].ineffective, Reverse(findings[*other].priority), *other));
+        before
+    }
+
+    fn decide(&mut self, index: usize) -> Result<Admission, Deferral> {
+        let finding = &self.input.findings[index];
+        let repair = self.repair_of(finding)?;
+        if finding.next_at > self.input.now {
+            return Err(Deferral::CoolingDown { until: Some(finding.next_at) });
+        }
+        let blocking_attempt = self.blocking_attempt(finding, repair)?;
+        if let Some(deferral) = self.limits.exhausted(finding.priority_class, repair) {
+            return Err(deferral);
+        }
+        // Derive a per-finding seed that is stable across replays.
+        let seed = self.input.seed ^ finding.id.0.unsigned_abs().wrapping_mul(0x9E37_79B9_7F4A_7C15);
+        let in_flight = self.limits.load(finding.priority_class, repair);
+        let plan = plan_with_load(finding, repair, self.input.fleet, &in_flight, seed)?;
+        // A preemption reserves its slot too. Otherwise one free slot would cancel maintenance in
+        // many repositories.
+        self.limits.reserve(finding.priority_class, repair, &plan)?;
+        self.reserved.insert(finding.subject.exclusion_key());
+        Ok(match blocking_attempt {
+            Some(attempt) => Admission::Preempt { finding: index, attempt },
+            None => Admission::Admit { finding: index, plan },
+        })
+    }
+
+    fn repair_of(&self, finding: &Finding) -> Result<&'a Repair, Deferral> {
+        let stuck = |reason| Deferral::Stuck { reason };
+        let name = finding.repair.as_ref().ok_or_else(|| stuck("the goal has no repair".to_owned()))?;
+        let repair = self
+            .input
+            .repairs
+            .get(name)
+            .ok_or_else(|| stuck(format!("repair {name} is not defined")))?;
+        if repair.applies_to(finding.subject.kind()) {
+            return Ok(repair);
+        }
+        Err(stuck(format!(
+            "repair {name} applies to a {}, not to a {}",
+            repair.subject,
+            finding.subject.kind()
+        )))
+    }
+
+    /// Returns the attempt that must be preempted first, if any.
+    ///
+    /// # Errors
+    /// Returns a deferral if the subject has an attempt that this finding cannot preempt.
+    fn blocking_attempt(&self, finding: &Finding, repair: &Repair) -> Result<Option<AttemptId>, Deferral> {
+        let subject = finding.subject.exclusion_key();
+        let busy = || match subject {
+            Subject::Repository(_) => Deferral::RepositoryBusy,
+            _ => Deferral::SubjectBusy,
+        };
+        if self.reserved.contains(&subject) {
+            return Err(busy());
+        }
+        let Some(attempt) = self.attempts.get(&subject) else { return Ok(None) };
+        if self.preempts(finding, repair, attempt) { Ok(Some(attempt.id)) } else { Err(busy()) }
+    }
+
+    /// Whether a finding may cancel the live attempt of its repository. Only verify, scrub and
+    /// repack are ever cancelled, and scrub and repack never cancel anything.
+    fn preempts(&self, finding: &Finding, repair: &Repair, attempt: &Attempt) -> bool {
+        let preemptible = self.input.repairs.get(&attempt.repair).is_some_and(Repair::is_preemptible);
+        if !preemptible || repair.is_maintenance() || self.is_obsolete(finding, repair) {
+            return false;
+        }
+        let urgency = |lane, priority| (lane == PriorityClass::LastReplica, priority);
+        restores_redundancy(finding, self.input.repairs)
+            || urgency(finding.priority_class, finding.priority) > urgency(attempt.priority_class, attempt.priority)
+    }
+
+    /// Whether the replica has changed since the evaluation, so that the worker's recheck would
+    /// drop the attempt.
+    fn is_obsolete(&self, finding: &Finding, repair: &Repair) -> bool {
+        let Subject::Replica(repository, fileserver) = finding.subject else { return false };
+        let replica = self.input.fleet.repositories.get(&repository).and_then(|view| view.replica_on(fileserver));
+        replica.is_some_and(|replica| match repair.step {
+            Step::Resync => replica.in_sync,
+            Step::Verify => !replica.in_sync,
+            _ => false,
+        })
+    }
+
+    fn defer(&self, finding: usize, deferral: Deferral) -> Admission {
+        let until = match &deferral {
+            Deferral::CoolingDown { until: Some(until) } => Some(*until),
+            other => recheck_delay(other).map(|wait| self.input.now.saturating_add(wait)),
+        };
+        Admission::Defer { finding, deferral, until }
+    }
+}
+
+#[cfg(test)]
+mod tests;

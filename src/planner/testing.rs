@@ -1,0 +1,205 @@
+//! Test fixtures for small fleets.
+
+#![allow(missing_docs, clippy::must_use_candidate, clippy::missing_panics_doc, clippy::unwrap_used, clippy::expect_used, reason = "test support")]
+
+use super::file::{ProgressDeadline, Repair, RetryPolicy, Throttle, subject_of};
+use super::view::{FleetView, RepositoryView};
+use trued_model::attempt::{Attempt, AttemptState, Plan, Step};
+use trued_model::checksum::Checksum;
+use trued_model::finding::{Finding, FindingState, PlanHints, PriorityClass, Subject};
+use trued_model::fleet::{Fileserver, Health, Intent, ObjectFormat, Replica, ReplicaState, Repository};
+use trued_model::goal::SubjectKind;
+use trued_model::id::{AttemptId, EvaluationId, FileserverId, FindingId, RackId, RepositoryId};
+
+/// Builds a fleet with round-robin racks: fileserver n is in rack 1 + (n − 1) mod `racks`.
+#[must_use]
+pub fn fleet(racks: i64, fileservers: i64) -> FleetView {
+    let entry = |id: i64| (FileserverId(id), fileserver(id, 1 + (id - 1) % racks));
+    FleetView { fileservers: (1..=fileservers).map(entry).collect(), fill_limit: 90, ..FleetView::default() }
+}
+
+/// Builds a serving, online fileserver with 600 of 1,000 bytes free.
+#[must_use]
+pub fn fileserver(id: i64, rack: i64) -> Fileserver {
+    Fileserver {
+        id: FileserverId(id),
+        name: format!("fs-{id:02}"),
+        rack_id: RackId(rack),
+        rack: format!("rack-{rack}"),
+        url: format!("http://fs-{id:02}"),
+        intent: Intent::Serve,
+        health: Health::Online,
+        health_since: 0,
+        offline_ms: 0,
+        counts_for_replication: true,
+        empty_since: None,
+        compared_start_id: None,
+        start_id: None,
+        root_id: None,
+        root: None,
+        capacity: 1_000,
+        disk_used: 400,
+        disk_free: 600,
+        load: 0,
+        processes: 0,
+        long_reads: 0,
+        weight: 100,
+        agent_version: None,
+        git_version: None,
+        inventory_generation: 0,
+        seen_at: Some(0),
+    }
+}
+
+/// Returns the authoritative checksum of the test repositories.
+#[must_use]
+pub const fn authoritative_checksum() -> Checksum {
+    Checksum { key: 1, sum: [1; 32] }
+}
+
+/// Builds a live, in-sync replica.
+#[must_use]
+pub fn replica(repository: i64, fileserver: i64) -> Replica {
+    Replica {
+        repository_id: RepositoryId(repository),
+        fileserver_id: FileserverId(fileserver),
+        state: ReplicaState::Live,
+        version: Some(1),
+        checksum: Some(authoritative_checksum()),
+        in_sync: true,
+        out_of_sync_since: None,
+        bytes: 10,
+        verified_at: Some(0),
+        corruption: None,
+        copied_from: None,
+    }
+}
+
+/// Builds a 10-byte repository with replication factor 3 and healthy replicas on the given
+/// fileservers.
+#[must_use]
+pub fn repository(id: i64, on: &[i64]) -> RepositoryView {
+    RepositoryView {
+        repository: Repository {
+            id: RepositoryId(id),
+            name: format!("repo-{id}"),
+            object_format: ObjectFormat::Sha1,
+            bytes: 10,
+            replication_factor: 3,
+            voter_count: 3,
+            version: 1,
+            checksum: Some(authoritative_checksum()),
+            push_epoch: 0,
+            repair_epoch: 0,
+            write_lock_until: None,
+            removed_at: None,
+        },
+        replicas: on.iter().map(|fileserver| replica(id, *fileserver)).collect(),
+    }
+}
+
+/// Builds a repair with generous limits, named like the built-in repair for its step.
+#[must_use]
+pub fn repair(step: Step) -> Repair {
+    let name = match step {
+        Step::Replicate => "re-replicate",
+        Step::Move => "rebalance",
+        Step::Resync => "resync",
+        Step::Verify => "verify",
+        Step::Scrub => "scrub",
+        Step::Repack => "repack",
+        Step::Resume => "resume",
+        Step::Remove => "evacuate",
+        Step::Purge => "purge",
+        Step::RecoverPush => "settle",
+        Step::Exec => "tell",
+    };
+    Repair {
+        name: name.to_owned(),
+        summary: "Test repair.".to_owned(),
+        subject: subject_of(step).unwrap_or(SubjectKind::Key),
+        step,
+        exec: if step == Step::Exec { vec!["/usr/bin/true".to_owned()] } else { Vec::new() },
+        throttle: Throttle {
+            in_flight: 400,
+            per_fileserver: 4,
+            per_rack: 40,
+            starts_per_minute: 6_000,
+            bytes_per_second: 0,
+        },
+        deadline: ProgressDeadline { base_ms: 60_000, per_gib_ms: 60_000 },
+        retry: RetryPolicy { first_ms: 30_000, max_ms: 3_600_000, lock_after: 5, stuck_after: 12 },
+        text: "".into(),
+    }
+}
+
+/// Builds a ready finding of a typical goal for this step.
+#[must_use]
+pub fn finding(id: i64, step: Step, subject: Subject) -> Finding {
+    let (goal, priority) = match step {
+        Step::Replicate => ("replicas-suffice", 200),
+        Step::Resync => ("replicas-match", 100),
+        Step::Move => ("disks-balance", 20),
+        Step::Verify => ("replicas-verified", 50),
+        Step::Scrub => ("replicas-scrubbed", 20),
+        Step::Repack => ("replicas-packed", 30),
+        Step::Resume => ("changes-finish", 250),
+        Step::Remove => ("fileservers-evacuate", 100),
+        Step::Purge => ("quarantine-purged", 10),
+        Step::RecoverPush => ("writes-settle", 400),
+        Step::Exec => ("things-told", 20),
+    };
+    Finding {
+        id: FindingId(id),
+        goal: goal.to_owned(),
+        priority_class: subject.fileserver().map_or(PriorityClass::Common, PriorityClass::Fileserver),
+        subject,
+        repair: Some(repair(step).name),
+        priority,
+        reason: None,
+        hints: PlanHints::default(),
+        evidence: serde_json::Map::new(),
+        opened_at: id,
+        opened_evaluation: EvaluationId(1),
+        state: FindingState::Ready,
+        deferral: None,
+        tries: 0,
+        ineffective: 0,
+        next_at: 0,
+    }
+}
+
+/// Builds a finding for an under-replicated repository.
+#[must_use]
+pub fn under_replicated(id: i64, repository: i64) -> Finding {
+    finding(id, Step::Replicate, Subject::Repository(RepositoryId(repository)))
+}
+
+/// Builds a finding for a replica.
+#[must_use]
+pub fn replica_finding(id: i64, step: Step, repository: i64, fileserver: i64) -> Finding {
+    finding(id, step, Subject::Replica(RepositoryId(repository), FileserverId(fileserver)))
+}
+
+/// Builds the queued attempt for an admitted plan.
+#[must_use]
+pub fn attempt(id: i64, finding: &Finding, plan: Plan) -> Attempt {
+    Attempt {
+        id: AttemptId(id),
+        finding_id: finding.id,
+        goal: finding.goal.clone(),
+        subject: finding.subject.clone(),
+        repair: finding.repair.clone().unwrap_or_default(),
+        number: 1,
+        state: AttemptState::Queued,
+        priority_class: finding.priority_class,
+        priority: finding.priority,
+        plan,
+        epoch: 0,
+        worker: None,
+        lease_until: None,
+        queued_at: 0,
+        started_at: None,
+        progress: None,
+    }
+}

@@ -1,0 +1,3 @@
+//! Replication logic shared by routers and workers.
+
+pub mod push_recovery;

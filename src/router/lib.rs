@@ -1,0 +1,136 @@
+//! The router, which serves Git clients and selects fileservers. A read goes to one healthy replica
+//! and fails over to the next.
+//!
+//! Routers are stateless, so any number may run. Routes come from the database on each request, and
+//! fileserver health from the router's own traffic. A router performs no repairs. It reports
+//! observations, and controllers decide fleet health.
+
+pub mod authorize;
+pub mod balancer;
+pub mod create;
+pub mod detector;
+pub mod diagnosis;
+pub mod response_buffer;
+pub mod http;
+pub mod route_cache;
+pub mod push;
+pub mod reads;
+pub mod replay;
+pub mod health_tracker;
+
+use trued_db::Database;
+use trued_rpc::AgentClient;
+use trued_model::rng::Rng;
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::wire::read::CloneFilter;
+use trued_runtime::shutdown::Shutdown;
+use trued_runtime::telemetry::metrics::router::RouterMetrics;
+use trued_runtime::tls::ServerCertificate;
+use authorize::Authorizer;
+use create::RepositoryCreator;
+use route_cache::RouteCache;
+use reads::ReadRouter;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::net::TcpListener;
+use health_tracker::HealthTracker;
+
+/// Router configuration.
+#[derive(Debug, Clone)]
+pub struct RouterSettings {
+    /// The router's component name.
+    pub name: String,
+    /// The router's rack, or empty if it has none.
+    pub rack: String,
+    /// Maximum number of concurrent requests.
+    pub max_concurrent_requests: usize,
+    /// Maximum time to the first byte of a read.
+    pub deadline: Duration,
+    /// Timeout for one replica while others remain to be tried.
+    pub per_try_timeout: Duration,
+    /// Load average, in thousandths, at which a fileserver is tried last.
+    pub max_load_average: i64,
+    /// How long a client may pause while uploading a push.
+    pub upload_idle_timeout: Duration,
+    /// How long reads may use cached routes while the database is down.
+    pub route_cache_max_stale: Duration,
+    /// Maximum number of cached routes.
+    pub route_cache_capacity: usize,
+    /// Filters allowed in partial clones.
+    pub filters: Vec<CloneFilter>,
+    /// Refs hidden from Git clients.
+    pub hidden_refs: HiddenRefs,
+    /// How long a client may accept no response data before it is disconnected.
+    pub send_timeout: Duration,
+    /// Replication factor of a repository created by its first push. 0 disables auto-creation.
+    pub auto_create_replicas: u32,
+    /// Maximum disk utilization for new replicas, in percent.
+    pub fill_limit: i64,
+}
+
+/// The router's configuration and dependencies.
+pub struct Router {
+    /// Router configuration.
+    pub settings: RouterSettings,
+    /// The metadata database.
+    pub database: Database,
+    /// Agent client with the router's credentials.
+    pub agents: AgentClient,
+    /// Authorizes client requests.
+    pub authorizer: Authorizer,
+    /// Coordinates pushes.
+    pub push_coordinator: Arc<push::PushCoordinator>,
+    /// Router metrics.
+    pub metrics: Arc<RouterMetrics>,
+    /// Source of jitter and tie-breaking.
+    pub rng: Arc<Rng>,
+    /// TLS certificate for client connections, if TLS is enabled.
+    pub certificate: Option<Arc<ServerCertificate>>,
+}
+
+impl Router {
+    /// Starts the HTTP server, heartbeats for offline fileservers and observation reporting.
+    /// Returns the route cache, which reports whether reads are possible while the database is
+    /// down.
+    pub fn start(self, shutdown: &Shutdown, listener: TcpListener) -> Arc<RouteCache> {
+        let Self { settings, database, agents, authorizer, push_coordinator, metrics, rng, certificate } = self;
+        let settings = Arc::new(settings);
+        let health_tracker = Arc::new(HealthTracker::new(agents.clone(), Arc::clone(&metrics)));
+        let route_cache = Arc::new(RouteCache::new(database.clone(), &settings, Arc::clone(&metrics)));
+        // A push coordinator belongs to one router, so these cells are still empty.
+        let _ = push_coordinator.route_cache.set(Arc::clone(&route_cache));
+        let _ = push_coordinator.health_tracker.set(Arc::clone(&health_tracker));
+        let authorizer = Arc::new(authorizer);
+        let creator = RepositoryCreator {
+            database: database.clone(),
+            agents: agents.clone(),
+            replication_factor: settings.auto_create_replicas,
+            fill_limit: settings.fill_limit,
+            rng: Arc::clone(&rng),
+        };
+        let reads = Arc::new(ReadRouter {
+            suspects: Arc::new(diagnosis::SuspectReplicas::new(agents.clone(), shutdown.clone())),
+            settings: Arc::clone(&settings),
+            agents,
+            health_tracker: Arc::clone(&health_tracker),
+            route_cache: Arc::clone(&route_cache),
+            metrics: Arc::clone(&metrics),
+            rng: Arc::clone(&rng),
+        });
+        let heartbeat_tracker = Arc::clone(&health_tracker);
+        shutdown.spawn("heartbeat", move |stop| health_tracker::run_heartbeats(Arc::clone(&heartbeat_tracker), Arc::clone(&rng), stop));
+        let (name, rack) = (settings.name.clone(), settings.rack.clone());
+        shutdown.spawn("report", move |stop| {
+            health_tracker::run_reporter(Arc::clone(&health_tracker), database.clone(), name.clone(), rack.clone(), stop)
+        });
+        let watched_authorizer = Arc::clone(&authorizer);
+        shutdown.spawn("tokens", move |stop| authorize::watch(Arc::clone(&watched_authorizer), stop));
+        let frontend =
+            http::HttpFrontend::new(&settings, Arc::clone(&route_cache), authorizer, creator, reads, push_coordinator, metrics);
+        shutdown.spawn_once(http::serve(listener, certificate, frontend, shutdown.clone()));
+        route_cache
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,184 @@
+//! A single HTTP call to an agent, with time and size limits and error decoding.
+
+use super::{CallError, CallControl, operation};
+use trued_model::grant::{Endpoint, GRANT_HEADER};
+use trued_model::wire::read::DEADLINE_HEADER;
+use trued_model::wire::{RpcError, RpcErrorCode};
+use trued_runtime::telemetry::traces;
+use anyhow::Context as _;
+use futures::StreamExt as _;
+use reqwest::{Method, RequestBuilder, Response};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use std::time::Duration;
+
+/// Maximum response size of a short call, in bytes.
+const MAX_RESPONSE_BYTES: usize = 64 * 1024 * 1024;
+/// Maximum size of a ref list, the same as between agents. Two million refs take about 150 MB.
+const MAX_REF_LIST_BYTES: usize = 1024 * 1024 * 1024;
+/// Time that a long-running operation gets to start its response.
+const START_TIMEOUT: Duration = Duration::from_mins(1);
+/// Idle timeout of pooled connections. It is below the agent's ten seconds, so that no call races
+/// with the agent closing the connection.
+const POOL_IDLE_TIMEOUT: Duration = Duration::from_secs(5);
+/// Timeout for establishing a connection.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Builds the HTTP client for agents. It uses no proxy and follows no redirects.
+pub(super) fn client() -> anyhow::Result<reqwest::Client> {
+    reqwest::Client::builder()
+        .connect_timeout(CONNECT_TIMEOUT)
+        .pool_idle_timeout(POOL_IDLE_TIMEOUT)
+        .pool_max_idle_per_host(8)
+        .tcp_keepalive(Duration::from_secs(15))
+        .tcp_nodelay(true)
+        .redirect(reqwest::redirect::Policy::none())
+        .no_proxy()
+        .build()
+        .context("cannot create the HTTP client")
+}
+
+/// A request that has not been sent yet.
+pub(super) struct AgentCall<'a> {
+    agent: &'a Endpoint,
+    request: RequestBuilder,
+}
+
+impl<'a> AgentCall<'a> {
+    pub(super) fn new(http: &reqwest::Client, agent: &'a Endpoint, grant: &str, method: Method, path: &str) -> Self {
+        let url = format!("{}{path}", agent.url.trim_end_matches('/'));
+        let call = Self { agent, request: http.request(method, url).header(GRANT_HEADER, grant) };
+        match traces::here() {
+            Some(trace) => call.header(traces::HEADER, &trace.to_string()),
+            None => call,
+        }
+    }
+
+    pub(super) fn json(mut self, body: &impl Serialize) -> Self {
+        self.request = self.request.json(body);
+        self
+    }
+
+    pub(super) fn body(mut self, body: reqwest::Body) -> Self {
+        self.request = self.request.body(body);
+        self
+    }
+
+    pub(super) fn header(mut self, name: &str, value: &str) -> Self {
+        self.request = self.request.header(name, value);
+        self
+    }
+
+    /// Sends the caller's timeout, so that the agent does not start work that has already expired.
+    fn with_deadline(self, timeout: Duration) -> Self {
+        self.header(DEADLINE_HEADER, &timeout.as_millis().to_string())
+    }
+
+    /// Sends the request and waits up to `timeout` for the response headers. The caller reads the
+    /// body.
+    pub(super) async fn send_streaming(self, timeout: Duration) -> Result<Response, CallError> {
+        let agent = self.agent;
+        with_timeout(agent, timeout, self.with_deadline(timeout).send()).await
+    }
+
+    /// Sends the request and parses the JSON response within `timeout`.
+    pub(super) async fn send_json<T: DeserializeOwned>(self, timeout: Duration) -> Result<T, CallError> {
+        let agent = self.agent;
+        let bytes = with_timeout(agent, timeout, self.with_deadline(timeout).send_bytes()).await?;
+        serde_json::from_slice(&bytes).map_err(|error| invalid_response(agent, &error))
+    }
+
+    /// Sends the request and reads a raw ref list within `timeout`.
+    pub(super) async fn send_for_ref_list(self, timeout: Duration) -> Result<Vec<u8>, CallError> {
+        let agent = self.agent;
+        let call = self.with_deadline(timeout);
+        with_timeout(agent, timeout, async move { read_body(agent, call.send().await?, MAX_REF_LIST_BYTES).await }).await
+    }
+
+    /// Sends the request and discards a successful response.
+    pub(super) async fn send_discarding(self, timeout: Duration) -> Result<(), CallError> {
+        let agent = self.agent;
+        with_timeout(agent, timeout, self.with_deadline(timeout).send_bytes()).await.map(drop)
+    }
+
+    /// Runs a long-running operation and returns the result from its last line.
+    pub(super) async fn send_operation<T: DeserializeOwned>(self, control: &CallControl) -> Result<T, CallError> {
+        let agent = self.agent;
+        let work = async {
+            // The operation may have to queue on the agent or wait for a predecessor to exit.
+            let response = with_timeout(agent, control.idle_timeout.max(START_TIMEOUT), self.send()).await?;
+            operation::read_result(agent, response, control).await
+        };
+        tokio::select! {
+            biased;
+            () = control.cancel.cancelled() => Err(CallError::Cancelled),
+            result = work => result,
+        }
+    }
+
+    /// Sends the request and returns the body of a successful response.
+    pub(super) async fn send_bytes(self) -> Result<Vec<u8>, CallError> {
+        let agent = self.agent;
+        let response = self.send().await?;
+        read_body(agent, response, MAX_RESPONSE_BYTES).await
+    }
+
+    async fn send(self) -> Result<Response, CallError> {
+        let agent = self.agent;
+        let response = self.request.send().await.map_err(|error| unreachable(agent, &error))?;
+        if response.status().is_success() { Ok(response) } else { Err(decode_error(agent, response).await) }
+    }
+}
+
+async fn with_timeout<T>(
+    agent: &Endpoint,
+    timeout: Duration,
+    work: impl Future<Output = Result<T, CallError>>,
+) -> Result<T, CallError> {
+    tokio::time::timeout(timeout, work)
+        .await
+        .unwrap_or_else(|_| Err(CallError::TimedOut { fileserver: agent.name.clone(), after: timeout }))
+}
+
+async fn read_body(agent: &Endpoint, response: Response, max_bytes: usize) -> Result<Vec<u8>, CallError> {
+    let mut stream = response.bytes_stream();
+    let mut bytes = Vec::new();
+    while let Some(chunk) = stream.next().await {
+        let chunk = chunk.map_err(|error| unreachable(agent, &error))?;
+        if bytes.len() + chunk.len() > max_bytes {
+            return Err(invalid_response(agent, &format!("body exceeds {max_bytes} bytes")));
+        }
+        bytes.extend_from_slice(&chunk);
+    }
+    Ok(bytes)
+}
+
+/// Decodes the agent's error. Falls back to the HTTP status if the response came from a proxy or
+/// another server.
+async fn decode_error(agent: &Endpoint, response: Response) -> CallError {
+    let status = response.status();
+    match read_body(agent, response, MAX_RESPONSE_BYTES).await {
+        Err(error) => error,
+        Ok(bytes) => match serde_json::from_slice::<RpcError>(&bytes) {
+            Ok(decode_error) => decode_error.into(),
+            Err(_) if status.is_server_error() => {
+                RpcError::new(RpcErrorCode::Failed, format!("{} returned {status}", agent.name)).into()
+            }
+            Err(_) => invalid_response(agent, &format!("unexpected status {status}")),
+        },
+    }
+}
+
+pub(super) fn unreachable(agent: &Endpoint, error: &(dyn std::error::Error + 'static)) -> CallError {
+    let mut reason = error.to_string();
+    let mut source = error.source();
+    while let Some(inner) = source {
+        reason = format!("{reason}: {inner}");
+        source = inner.source();
+    }
+    CallError::Unreachable { fileserver: agent.name.clone(), reason }
+}
+
+pub(super) fn invalid_response(agent: &Endpoint, reason: &dyn std::fmt::Display) -> CallError {
+    CallError::InvalidResponse { fileserver: agent.name.clone(), reason: reason.to_string() }
+}

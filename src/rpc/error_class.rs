@@ -1,0 +1,82 @@
+//! Classifies RPC errors: whether to retry, fail over or give up, and whether the fileserver itself
+//! is at fault.
+
+use super::CallError;
+use trued_model::wire::RpcErrorCode;
+
+/// Whether a failed RPC should be retried, sent to another replica, or abandoned.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ErrorClass {
+    /// Another fileserver may succeed.
+    Failover,
+    /// The same fileserver may succeed later, and so may another.
+    Retry,
+    /// No fileserver will succeed.
+    Fatal,
+}
+
+impl CallError {
+    /// Returns how the caller should handle this error.
+    #[must_use]
+    pub const fn class(&self) -> ErrorClass {
+        match self {
+            Self::Unreachable { .. } | Self::TimedOut { .. } => ErrorClass::Retry,
+            Self::InvalidResponse { .. } => ErrorClass::Failover,
+            Self::Cancelled => ErrorClass::Fatal,
+            Self::Rejected(rejection) => match rejection.code {
+                RpcErrorCode::Busy | RpcErrorCode::Cancelled | RpcErrorCode::Failed => ErrorClass::Retry,
+                RpcErrorCode::BadRequest | RpcErrorCode::Rejected | RpcErrorCode::Expired => ErrorClass::Fatal,
+                _ => ErrorClass::Failover,
+            },
+        }
+    }
+
+    /// Whether the fileserver itself is at fault: it did not respond, sent an invalid response or
+    /// cannot run git. A missing or corrupt replica is not a fileserver fault.
+    #[must_use]
+    pub const fn is_fileserver_fault(&self) -> bool {
+        match self {
+            Self::Unreachable { .. } | Self::TimedOut { .. } | Self::InvalidResponse { .. } => true,
+            Self::Rejected(rejection) => matches!(rejection.code, RpcErrorCode::Failed),
+            Self::Cancelled => false,
+        }
+    }
+
+    /// Returns the metric label for this error.
+    #[must_use]
+    pub const fn metric_label(&self) -> &'static str {
+        match self {
+            Self::Unreachable { .. } => "unreachable",
+            Self::TimedOut { .. } => "timed-out",
+            Self::InvalidResponse { .. } => "unreadable",
+            Self::Cancelled => "cancelled",
+            Self::Rejected(rejection) => rejection.code.as_str(),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use trued_model::wire::RpcError;
+
+    fn rejected(code: RpcErrorCode) -> CallError {
+        RpcError::new(code, "no").into()
+    }
+
+    #[test]
+    fn replica_errors_are_not_fileserver_faults() {
+        for code in [RpcErrorCode::NotFound, RpcErrorCode::Corrupt, RpcErrorCode::Busy, RpcErrorCode::Forbidden] {
+            assert!(!rejected(code).is_fileserver_fault(), "{code}");
+            assert_ne!(rejected(code).class(), ErrorClass::Fatal, "{code}");
+        }
+        let timed_out = CallError::TimedOut { fileserver: "fs".into(), after: std::time::Duration::ZERO };
+        assert!(timed_out.is_fileserver_fault() && timed_out.class() == ErrorClass::Retry);
+        assert!(rejected(RpcErrorCode::Failed).is_fileserver_fault(), "a git failure should count against the fileserver");
+    }
+
+    #[test]
+    fn bad_request_is_fatal() {
+        assert_eq!(rejected(RpcErrorCode::BadRequest).class(), ErrorClass::Fatal);
+    }
+}

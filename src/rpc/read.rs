@@ -1,0 +1,123 @@
+//! Git smart HTTP reads from a router to an agent. The timeout covers only the start of the
+//! streamed response.
+
+use super::call::{unreachable, invalid_response};
+use super::{AgentClient, CallError, SHORT_TIMEOUT, GrantSpec};
+use trued_model::grant::{Action, Endpoint};
+use trued_model::hidden_refs::HiddenRefs;
+use trued_model::id::RepositoryId;
+use trued_model::wire::read::{
+    FILTERS_HEADER, FRAMED_HEADER, FailureReport, CloneFilter, Frame, HIDE_REFS_HEADER, ROUTER_CLOSES_AFTER,
+    ReadService,
+};
+use futures::stream::{BoxStream, StreamExt as _, TryStreamExt as _};
+use reqwest::Method;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt as _};
+use tokio_util::io::StreamReader;
+
+/// How long to wait for the end of the HTTP body after the exit frame, so that the connection can
+/// be reused.
+const BODY_END_TIMEOUT: Duration = Duration::from_millis(100);
+
+/// Options of a client's read request, excluding its body.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct GitReadOptions {
+    /// The git command to run.
+    pub service: ReadService,
+    /// Refs to omit from advertisements.
+    pub hidden_refs: HiddenRefs,
+    /// The validated protocol, such as `version=2`.
+    pub protocol: Option<&'static str>,
+    /// Object filters that the client may use.
+    pub filters: Vec<CloneFilter>,
+    /// Whether the request body is gzip-encoded.
+    pub gzip: bool,
+}
+
+/// An agent's response. The last item is always a [`Frame::Exit`] or an error.
+pub type Frames = BoxStream<'static, Result<Frame, CallError>>;
+
+impl AgentClient {
+    /// Starts a read: the advertisement, or the response to `body`. `timeout` limits the wait for
+    /// the response headers.
+    ///
+    /// # Errors
+    /// See [`CallError`]. A git failure after the headers is a frame, not an error.
+    pub async fn read_git(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        options: &GitReadOptions,
+        body: Option<reqwest::Body>,
+        timeout: Duration,
+    ) -> Result<Frames, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
+        let (method, path) = if body.is_some() {
+            (Method::POST, format!("/v1/repositories/{id}/git/{}", options.service.name()))
+        } else {
+            (Method::GET, format!("/v1/repositories/{id}/git/info/refs?service=git-upload-pack"))
+        };
+        let mut call = self.call(agent, &grant, method, &path).header(FRAMED_HEADER, "1");
+        if !options.hidden_refs.patterns().is_empty() {
+            call = call.header(HIDE_REFS_HEADER, &options.hidden_refs.to_header());
+        }
+        if let Some(protocol) = options.protocol {
+            call = call.header("git-protocol", protocol);
+        }
+        if !options.filters.is_empty() {
+            call = call.header(FILTERS_HEADER, &CloneFilter::join(&options.filters));
+        }
+        if let Some(body) = body {
+            call = call.header("content-type", options.service.request_type());
+            call = if options.gzip { call.header("content-encoding", "gzip") } else { call };
+            call = call.body(body);
+        }
+        let response = call.send_streaming(timeout).await?;
+        Ok(frames(
+            agent.clone(),
+            StreamReader::new(response.bytes_stream().map_err(std::io::Error::other).boxed()),
+        ))
+    }
+
+    /// Reports to an agent that git failed on its replica.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn report_read_failure(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        report: FailureReport,
+    ) -> Result<(), CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Read, Some(id)));
+        let path = format!("/v1/repositories/{id}/read-failures");
+        self.call(agent, &grant, Method::POST, &path).json(&report).send_discarding(SHORT_TIMEOUT).await
+    }
+}
+
+fn frames(agent: Endpoint, body: impl AsyncRead + Unpin + Send + 'static) -> Frames {
+    futures::stream::try_unfold(Some((agent, body, 0_usize)), |state| async move {
+        let Some((agent, mut body, received)) = state else { return Ok(None) };
+        let frame = read_frame(&agent, &mut body).await?;
+        if let Frame::Data(data) = &frame {
+            let received = received.saturating_add(data.len());
+            return Ok(Some((frame, Some((agent, body, received)))));
+        }
+        if received <= ROUTER_CLOSES_AFTER {
+            let _ = tokio::time::timeout(BODY_END_TIMEOUT, body.read_u8()).await;
+        }
+        Ok::<_, CallError>(Some((frame, None)))
+    })
+    .boxed()
+}
+
+async fn read_frame(agent: &Endpoint, body: &mut (impl AsyncRead + Unpin)) -> Result<Frame, CallError> {
+    let broken = |error: std::io::Error| unreachable(agent, &error);
+    let invalid = || invalid_response(agent, &"invalid response frame");
+    let tag = body.read_u8().await.map_err(broken)?;
+    let length = usize::try_from(body.read_u64().await.map_err(broken)?).ok();
+    let mut payload = vec![0; length.filter(|length| *length <= Frame::MAX_PAYLOAD).ok_or_else(invalid)?];
+    body.read_exact(&mut payload).await.map_err(broken)?;
+    Frame::decode(tag, payload.into()).ok_or_else(invalid)
+}

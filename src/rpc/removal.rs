@@ -1,0 +1,57 @@
+//! Calls that quarantine or delete replicas.
+
+use super::{AgentClient, CallError, DISK_SCAN_TIMEOUT, SHORT_TIMEOUT, CallControl, GrantSpec};
+use trued_model::grant::{Action, Endpoint};
+use trued_model::id::RepositoryId;
+use trued_model::wire::{PurgeResponse, PurgeRequest, QuarantineResponse, QuarantinePage, QuarantineRequest};
+use reqwest::Method;
+
+impl AgentClient {
+    /// Moves a replica into quarantine.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn quarantine(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        epoch: i64,
+        request: &QuarantineRequest,
+    ) -> Result<QuarantineResponse, CallError> {
+        let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
+        let path = format!("/v1/repositories/{id}/quarantine");
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_json(DISK_SCAN_TIMEOUT).await
+    }
+
+    /// Permanently deletes a replica.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn purge(
+        &self,
+        agent: &Endpoint,
+        id: RepositoryId,
+        epoch: i64,
+        request: &PurgeRequest,
+        control: &CallControl,
+    ) -> Result<PurgeResponse, CallError> {
+        let spec = GrantSpec { epoch: Some(epoch), ..GrantSpec::new(Action::Repair, Some(id)) };
+        let path = format!("/v1/repositories/{id}/purge");
+        self.call(agent, &self.sign(agent, &spec), Method::POST, &path).json(request).send_operation(control).await
+    }
+
+    /// Fetches one page of quarantined replicas.
+    ///
+    /// # Errors
+    /// See [`CallError`].
+    pub async fn quarantined(
+        &self,
+        agent: &Endpoint,
+        after: &str,
+        limit: usize,
+    ) -> Result<QuarantinePage, CallError> {
+        let grant = self.sign(agent, &GrantSpec::new(Action::Observe, None));
+        let path = format!("/v1/quarantine?after={after}&limit={limit}");
+        self.call(agent, &grant, Method::GET, &path).send_json(SHORT_TIMEOUT).await
+    }
+}

@@ -1,0 +1,345 @@
+//! Client tests against a stub server that imitates working and broken agents.
+
+mod push;
+
+use super::*;
+use trued_model::checksum::{Checksum, RefTarget};
+use trued_model::fleet::ObjectFormat;
+use trued_model::grant::{GRANT_HEADER, Component, Role};
+use trued_model::wire::{ReplicaIdentity, ImportRequest, StreamMessage, PackResponse, QuarantineRequest, RpcErrorCode};
+use axum::body::{Body, Bytes};
+use axum::extract::{Path, RawQuery, State};
+use axum::http::{HeaderMap, Response, StatusCode};
+use axum::routing::{get, post, put};
+use base64::Engine as _;
+use futures::StreamExt as _;
+use std::sync::Mutex;
+use tokio::sync::watch;
+
+const ID: RepositoryId = RepositoryId(7);
+
+fn credentials() -> Credentials {
+    let key = ed25519_dalek::SigningKey::from_bytes(&[3; 32]);
+    let text = |bytes: &[u8]| base64::engine::general_purpose::STANDARD.encode(bytes);
+    Credentials {
+        fleet: "fleet".to_owned(),
+        component: Component {
+            id: "worker-1".to_owned(),
+            name: "worker".to_owned(),
+            role: Role::Worker,
+            public_key: text(key.verifying_key().as_bytes()),
+        },
+        secret_key: text(&key.to_bytes()),
+        components: Vec::new(),
+        checksum_key: None,
+    }
+}
+
+fn client() -> AgentClient {
+    AgentClient::new(&credentials()).unwrap()
+}
+
+/// Requests and disconnects observed by the stub server.
+#[derive(Clone, Default)]
+struct Observed {
+    grants: Arc<Mutex<Vec<Grant>>>,
+    chunks_read: Arc<Mutex<usize>>,
+    disconnected: CancellationToken,
+}
+
+struct StubAgent {
+    endpoint: Endpoint,
+    observed: Observed,
+    _server: tokio::task::JoinSet<()>,
+}
+
+async fn agent() -> StubAgent {
+    let observed = Observed::default();
+    let routes = axum::Router::new()
+        .route("/v1/status", get(|| async { (StatusCode::OK, "{\"not\": \"a status\"}") }))
+        .route("/v1/parts", put(reject))
+        .route("/v1/inventory", get(inventory))
+        .route("/v1/repositories/{id}/checksum", post(checksum))
+        .route("/v1/repositories/{id}/references", get(references))
+        .route("/v1/repositories/{id}/quarantine", post(|| async { (StatusCode::BAD_GATEWAY, "proxy") }))
+        .route("/v1/repositories/{id}/{work}", post(operation))
+        .route("/v1/repositories/{id}/import/pack", put(pack))
+        .with_state(observed.clone());
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let mut server = tokio::task::JoinSet::new();
+    server.spawn(async move { axum::serve(listener, routes).await.unwrap() });
+    StubAgent { endpoint: Endpoint { name: "fs1".to_owned(), url }, observed, _server: server }
+}
+
+impl Observed {
+    fn record_grant(&self, headers: &HeaderMap) {
+        let key = credentials().component.key().unwrap();
+        let grant =
+            Grant::verify(headers[GRANT_HEADER].to_str().unwrap(), |part| (part == "worker-1").then_some(key));
+        self.grants.lock().unwrap().push(grant.unwrap());
+    }
+}
+
+async fn reject() -> (StatusCode, axum::Json<RpcError>) {
+    (StatusCode::CONFLICT, axum::Json(RpcError::new(RpcErrorCode::StaleEpoch, "epoch 3 was seen")))
+}
+
+async fn inventory(RawQuery(query): RawQuery) -> axum::Json<InventoryPage> {
+    assert_eq!(query.as_deref(), Some("since=5&after=7&limit=100"));
+    axum::Json(InventoryPage { start_id: "s".to_owned(), generation: 6, entries: Vec::new(), more: false })
+}
+
+fn sum() -> Checksum {
+    Checksum { key: 1, sum: [1; 32] }
+}
+
+async fn checksum(
+    State(observed): State<Observed>,
+    headers: HeaderMap,
+    axum::Json(request): axum::Json<ChecksumRequest>,
+) -> axum::Json<ChecksumResponse> {
+    observed.record_grant(&headers);
+    assert_eq!(request.fence, Some(4));
+    axum::Json(ChecksumResponse { checksum: sum(), refs: 1, journal_version: 0 })
+}
+
+/// Returns 65 MiB of invalid ref list that ends in the middle of a line.
+async fn references() -> Body {
+    let piece = Bytes::from(vec![b'x'; 1 << 20]);
+    Body::from_stream(futures::stream::iter((0..65).map(move |_| Ok::<_, std::io::Error>(piece.clone()))))
+}
+
+fn line<T: serde::Serialize>(line: &StreamMessage<T>) -> Bytes {
+    let mut text = serde_json::to_vec(line).unwrap();
+    text.push(b'\n');
+    text.into()
+}
+
+fn progress(bytes: i64) -> Bytes {
+    line::<()>(&StreamMessage::Progress(OperationProgress { phase: "copying packs".to_owned(), bytes, total: 10 }))
+}
+
+fn copy_response() -> CopyResponse {
+    let message = "done".to_owned();
+    CopyResponse {
+        checksum: sum(),
+        moved: 10,
+        bytes: 10,
+        refs_changed: 1,
+        rebuilt: false,
+        generation: 1,
+        message,
+    }
+}
+
+/// A long-running operation whose result depends on the repository ID.
+async fn operation(
+    State(observed): State<Observed>,
+    Path((id, _)): Path<(i64, String)>,
+    headers: HeaderMap,
+) -> Response<Body> {
+    observed.record_grant(&headers);
+    let (first, second) = (progress(1), progress(5));
+    let split = [first.slice(..9), first.slice(9..), second];
+    let begun = futures::stream::iter(split.map(Ok::<_, std::io::Error>));
+    let last = match id {
+        1 => line(&StreamMessage::Done(copy_response())),
+        2 => line::<()>(&StreamMessage::Error(RpcError::new(RpcErrorCode::SourceFailed, "it went away"))),
+        3 => Bytes::from_static(b"nonsense\n"),
+        _ => Bytes::new(),
+    };
+    if id == 5 {
+        let guard = observed.disconnected.clone().drop_guard();
+        let silent = futures::stream::once(async move {
+            let _guard = guard;
+            futures::future::pending().await
+        });
+        return Response::new(Body::from_stream(begun.chain(silent)));
+    }
+    Response::new(Body::from_stream(begun.chain(futures::stream::iter([Ok(last)]))))
+}
+
+/// Receives a pack. For repository 9, reads one chunk and then hangs.
+async fn pack(
+    State(observed): State<Observed>,
+    Path(id): Path<i64>,
+    RawQuery(query): RawQuery,
+    body: Body,
+) -> axum::Json<PackResponse> {
+    assert_eq!(query.as_deref(), Some("object_format=sha256"));
+    let mut stream = body.into_data_stream();
+    let mut bytes = 0;
+    while let Some(chunk) = stream.next().await {
+        bytes += i64::try_from(chunk.unwrap().len()).unwrap();
+        *observed.chunks_read.lock().unwrap() += 1;
+        if id == 9 {
+            futures::future::pending::<()>().await;
+        }
+    }
+    axum::Json(PackResponse { bytes, objects: 3 })
+}
+
+fn call_control(idle_timeout: Duration) -> (CallControl, watch::Receiver<Option<OperationProgress>>) {
+    let (progress, observed) = watch::channel(None);
+    (CallControl { cancel: CancellationToken::new(), idle_timeout, progress }, observed)
+}
+
+async fn replicate(agent: &StubAgent, id: i64, watch: &CallControl) -> Result<CopyResponse, CallError> {
+    let object_format = ObjectFormat::Sha1;
+    let identity =
+        ReplicaIdentity { repository: RepositoryId(id), name: "a".to_owned(), object_format, replication_factor: 3, version: 1 };
+    let source = Endpoint { name: "fs2".to_owned(), url: "http://two".to_owned() };
+    let request = ReplicateRequest { identity, bytes_per_second: 0 };
+    client().replicate(&agent.endpoint, &source, RepositoryId(id), 8, &request, watch).await
+}
+
+#[tokio::test]
+async fn grant_is_scoped_to_call() {
+    let agent = agent().await;
+    let before = clock::now();
+    let found = client().checksum(&agent.endpoint, ID, &ChecksumRequest { fence: Some(4) }).await.unwrap();
+    assert_eq!(found.checksum, sum());
+    let (watch, _) = call_control(Duration::from_secs(5));
+    replicate(&agent, 1, &watch).await.unwrap();
+    let grants = agent.observed.grants.lock().unwrap();
+    let [short, long] = grants.as_slice() else { panic!("{grants:?}") };
+    assert_eq!(
+        (short.action, short.repository, short.epoch, &short.source),
+        (Action::Verify, Some(ID), None, &None)
+    );
+    assert_eq!((short.fleet.as_str(), &short.destination), ("fleet", &agent.endpoint));
+    assert!((before + SHORT_GRANT_TTL..before + SHORT_GRANT_TTL + 30_000).contains(&short.expires_at));
+    assert_eq!((long.action, long.epoch), (Action::Repair, Some(8)));
+    assert_eq!(long.source.as_ref().unwrap().name, "fs2");
+    assert!(long.expires_at >= before + LONG_GRANT_TTL);
+}
+
+// Regression: agents reject expired grants, so a component whose clock was behind considered all of
+// them dead.
+#[tokio::test]
+async fn grants_use_synchronized_clock() {
+    const HOUR: Millis = 3_600_000;
+    let (agent, synced, before) = (agent().await, clock::SyncedClock::default(), clock::now());
+    synced.sync(before + HOUR);
+    client().with_clock(&synced).checksum(&agent.endpoint, ID, &ChecksumRequest { fence: Some(4) }).await.unwrap();
+    let expires = agent.observed.grants.lock().unwrap()[0].expires_at;
+    assert!(expires >= before + HOUR + SHORT_GRANT_TTL, "{expires}, requested at {before}");
+}
+
+#[tokio::test]
+async fn errors_are_classified_by_kind() {
+    let agent = agent().await;
+    let page = client().inventory(&agent.endpoint, 5, ID, 100).await.unwrap();
+    assert_eq!(page.generation, 6);
+    let status = client().status(&agent.endpoint, Duration::from_secs(5)).await.unwrap_err();
+    assert!(matches!(status, CallError::InvalidResponse { .. }), "{status}");
+    let parts = client().put_components(&agent.endpoint, &TrustedComponents { components: Vec::new() }).await.unwrap_err();
+    assert!(
+        matches!(&parts, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::StaleEpoch),
+        "{parts}"
+    );
+    let request = QuarantineRequest { reason: "x".to_owned(), version: None };
+    let proxy = client().quarantine(&agent.endpoint, ID, 1, &request).await.unwrap_err();
+    assert!(matches!(&proxy, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::Failed), "{proxy}");
+}
+
+// Regression: pushes to a repository with a million refs failed because every ref list exceeded the
+// size limit.
+#[tokio::test]
+async fn large_ref_list_is_read_completely() {
+    let agent = agent().await;
+    let listed = client().list_refs(&agent.endpoint, ID, ObjectFormat::Sha1, Duration::from_mins(1)).await;
+    let error = listed.unwrap_err();
+    assert!(
+        matches!(&error, CallError::InvalidResponse { reason, .. } if reason.contains("ends amid a line")),
+        "{error}"
+    );
+}
+
+#[tokio::test]
+async fn reports_unreachable_and_unresponsive_agents() {
+    let unreachable = Endpoint { name: "fs9".to_owned(), url: "http://127.0.0.1:1".to_owned() };
+    let error = client().status(&unreachable, Duration::from_secs(5)).await.unwrap_err();
+    assert!(matches!(&error, CallError::Unreachable { reason, .. } if reason.contains("refused")), "{error}");
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let unresponsive = Endpoint { name: "fs9".to_owned(), url: format!("http://{}", listener.local_addr().unwrap()) };
+    let error = client().status(&unresponsive, Duration::from_millis(50)).await.unwrap_err();
+    assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
+}
+
+#[tokio::test]
+async fn operation_result_comes_from_last_line() {
+    let agent = agent().await;
+    let (watch, observed) = call_control(Duration::from_secs(5));
+    assert_eq!(replicate(&agent, 1, &watch).await.unwrap(), copy_response());
+    assert_eq!(observed.borrow().as_ref().map(|progress| progress.bytes), Some(5));
+    let error = replicate(&agent, 2, &watch).await.unwrap_err();
+    assert!(
+        matches!(&error, CallError::Rejected(rejection) if rejection.code == RpcErrorCode::SourceFailed),
+        "{error}"
+    );
+    let error = replicate(&agent, 3, &watch).await.unwrap_err();
+    assert!(matches!(error, CallError::InvalidResponse { .. }), "{error}");
+    let error = replicate(&agent, 4, &watch).await.unwrap_err();
+    assert!(matches!(&error, CallError::Unreachable { reason, .. } if reason.contains("truncated")), "{error}");
+}
+
+#[tokio::test]
+async fn idle_or_cancelled_operation_disconnects() {
+    let agent = agent().await;
+    let (watch, _) = call_control(Duration::from_millis(100));
+    let error = replicate(&agent, 5, &watch).await.unwrap_err();
+    assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
+    agent.observed.disconnected.cancelled().await;
+
+    let (watch, mut observed) = call_control(Duration::from_mins(1));
+    let cancel = watch.cancel.clone();
+    let (result, ()) = tokio::join!(replicate(&agent, 5, &watch), async move {
+        observed.wait_for(Option::is_some).await.unwrap();
+        cancel.cancel();
+    });
+    assert!(matches!(result, Err(CallError::Cancelled)));
+}
+
+async fn send(agent: &StubAgent, id: i64, body: reqwest::Body, idle_timeout: Duration) -> Result<PackResponse, CallError> {
+    let importer = Importer::new().unwrap();
+    importer.pack(&agent.endpoint, "grant", RepositoryId(id), ObjectFormat::Sha256, body, idle_timeout).await
+}
+
+fn chunks(count: usize, pause: Duration) -> reqwest::Body {
+    let chunks = futures::stream::iter(0..count).then(move |_| async move {
+        tokio::time::sleep(pause).await;
+        Ok::<_, std::io::Error>(Bytes::from(vec![0; 64 * 1024]))
+    });
+    reqwest::Body::wrap_stream(chunks)
+}
+
+#[tokio::test]
+async fn slow_pack_source_does_not_time_out() {
+    let agent = agent().await;
+    let copy_response =
+        send(&agent, 8, chunks(3, Duration::from_millis(120)), Duration::from_millis(100)).await.unwrap();
+    assert_eq!(copy_response, PackResponse { bytes: 3 * 64 * 1024, objects: 3 });
+}
+
+#[tokio::test]
+async fn stalled_pack_upload_times_out() {
+    let agent = agent().await;
+    let error = send(&agent, 9, chunks(1000, Duration::ZERO), Duration::from_millis(200)).await.unwrap_err();
+    assert!(matches!(error, CallError::TimedOut { .. }), "{error}");
+    assert_eq!(*agent.observed.chunks_read.lock().unwrap(), 1);
+}
+
+#[tokio::test]
+async fn import_finish_reports_invalid_response() {
+    let agent = agent().await;
+    let object_format = ObjectFormat::Sha1;
+    let identity = ReplicaIdentity { repository: ID, name: "a".to_owned(), object_format, replication_factor: 3, version: 1 };
+    let request = ImportRequest { identity, head: RefTarget::Object("1".repeat(40)), refs: String::new() };
+    let importer = Importer::new().unwrap();
+    let mut wrong = agent.endpoint.clone();
+    wrong.url.push_str("nowhere");
+    let error = importer.finish(&wrong, "grant", ID, &request).await.unwrap_err();
+    assert!(matches!(error, CallError::InvalidResponse { .. }), "{error}");
+}

@@ -1,0 +1,131 @@
+//! Tests of push calls: request paths, grants and full-duplex pack streaming.
+
+use super::*;
+use trued_model::wire::push::{
+    FenceResponse, FenceRequest, FinishResponse, FinishRequest, IngestResponse, IngestRequest, PrepareRequest,
+    IngestResult, Vote,
+};
+use axum::extract::Request;
+use axum::response::IntoResponse as _;
+use tokio::sync::mpsc;
+
+/// Starts an agent that accepts every request. Also returns the log of requested paths.
+async fn accepting_agent() -> (StubAgent, Arc<Mutex<Vec<String>>>) {
+    let (observed, paths) = (Observed::default(), Arc::new(Mutex::new(Vec::new())));
+    let (recorder, requested) = (observed.clone(), Arc::clone(&paths));
+    let routes = axum::Router::new().fallback(async move |request: Request| {
+        recorder.record_grant(request.headers());
+        let path = request.uri().path().to_owned();
+        requested.lock().unwrap().push(format!("{} {path}", request.method()));
+        respond(&path, request)
+    });
+    let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    let mut server = tokio::task::JoinSet::new();
+    server.spawn(async move { axum::serve(listener, routes).await.unwrap() });
+    (StubAgent { endpoint: Endpoint { name: "fs1".to_owned(), url }, observed, _server: server }, paths)
+}
+
+fn respond(path: &str, request: Request) -> Response<Body> {
+    match path.rsplit('/').next().unwrap() {
+        "pushes" => axum::Json(IngestResponse { ingest: "5-1".to_owned(), pushed: 0 }).into_response(),
+        "prepare" => axum::Json(Vote { before: sum(), after: sum(), journal_version: 3 }).into_response(),
+        "finish" => axum::Json(FinishResponse { committed: true, checksum: sum(), bytes: 9 }).into_response(),
+        "fence" => axum::Json(FenceResponse { checksum: sum(), journal_version: 3 }).into_response(),
+        "bring" => Body::from(line(&StreamMessage::Done(copy_response()))).into_response(),
+        "pack" => Body::from_stream(progress_lines(request.into_body())).into_response(),
+        _ => StatusCode::NO_CONTENT.into_response(),
+    }
+}
+
+/// Emits a progress line for each received chunk and a result line at the end.
+fn progress_lines(pack: Body) -> impl futures::Stream<Item = std::io::Result<Bytes>> {
+    futures::stream::unfold(Some((pack.into_data_stream(), 0)), |state| async move {
+        let (mut pack, bytes) = state?;
+        match pack.next().await {
+            Some(Ok(piece)) => {
+                let bytes = bytes + i64::try_from(piece.len()).unwrap();
+                Some((Ok(progress(bytes)), Some((pack, bytes))))
+            }
+            Some(Err(_)) => None,
+            None => Some((Ok(line(&StreamMessage::Done(IngestResult { bytes, objects: 1, rejected: Vec::new() }))), None)),
+        }
+    })
+}
+
+fn push_control() -> (CallControl, watch::Receiver<Option<OperationProgress>>) {
+    let (progress, updates) = watch::channel(None);
+    (CallControl { cancel: CancellationToken::new(), idle_timeout: Duration::from_secs(20), progress }, updates)
+}
+
+#[tokio::test]
+async fn pack_streams_while_progress_is_reported() {
+    let (agent, _) = accepting_agent().await;
+    let (pieces, blocks) = mpsc::channel::<std::io::Result<Bytes>>(1);
+    let pack = futures::stream::unfold(blocks, async |mut blocks: mpsc::Receiver<_>| {
+        let block = blocks.recv().await?;
+        Some((block, blocks))
+    });
+    let (watch, mut updates) = push_control();
+    let agents = client();
+    let sent = agents.send_pack(&agent.endpoint, ID, "5-1", pack, &watch);
+    let producer = async move {
+        pieces.send(Ok(Bytes::from_static(b"PACK"))).await.unwrap();
+        // Send the second chunk only after the agent has received the first.
+        updates.wait_for(|updates| updates.as_ref().is_some_and(|updates| updates.bytes == 4)).await.unwrap();
+        pieces.send(Ok(Bytes::from_static(b"more"))).await.unwrap();
+    };
+    let (ready, ()) = tokio::join!(sent, producer);
+    assert_eq!(ready.unwrap().bytes, 8);
+    let (watch, _told) = push_control();
+    let broken = futures::stream::iter([Ok(Bytes::from_static(b"PACK")), Err(std::io::Error::other("gone"))]);
+    agents.send_pack(&agent.endpoint, ID, "5-1", broken, &watch).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn push_grants_are_scoped_to_each_call() {
+    let (agent, paths) = accepting_agent().await;
+    let (agents, endpoint, timeout) = (client(), &agent.endpoint, Duration::from_secs(20));
+    let other = Endpoint { name: "fs2".to_owned(), url: "http://fs2".to_owned() };
+    let request = IngestRequest { commands: Vec::new(), max_bytes: 0, skip_fsck: false };
+    assert_eq!(agents.ingest(endpoint, ID, &request, timeout).await.unwrap().ingest, "5-1");
+    let request = PrepareRequest { base_version: 3, commands: Vec::new() };
+    assert_eq!(agents.prepare(endpoint, ID, "5-1", 8, &request, timeout).await.unwrap().journal_version, 3);
+    let request = FinishRequest { commit: true };
+    assert!(agents.finish(endpoint, ID, "5-1", 8, &request, timeout).await.unwrap().committed);
+    agents.drop_ingest(endpoint, ID, "5-1", timeout).await.unwrap();
+    agents.fence(endpoint, ID, 9, &FenceRequest { epoch: 8 }, timeout).await.unwrap();
+    let identity = ReplicaIdentity {
+        repository: ID,
+        name: "a/b".to_owned(),
+        object_format: ObjectFormat::Sha1,
+        replication_factor: 3,
+        version: 4,
+    };
+    let request =
+        ResyncRequest { identity, fence: Some(8), bytes_per_second: 0, rebuild: false, incremental: false };
+    let (watch, _told) = push_control();
+    agents.catch_up(endpoint, &other, ID, 9, &request, &watch).await.unwrap();
+    let prefix = "/v1/repositories/7";
+    let expected = [
+        format!("POST {prefix}/pushes"),
+        format!("POST {prefix}/pushes/5-1/prepare"),
+        format!("POST {prefix}/pushes/5-1/finish"),
+        format!("DELETE {prefix}/pushes/5-1"),
+        format!("POST {prefix}/fence"),
+        format!("POST {prefix}/bring"),
+    ];
+    assert_eq!(*paths.lock().unwrap(), expected);
+    let grants = agent.observed.grants.lock().unwrap().clone();
+    let scopes: Vec<_> = grants.iter().map(|grant| (grant.action, grant.epoch, grant.source.clone())).collect();
+    let expected = [
+        (Action::Push, None, None),
+        (Action::Push, Some(8), None),
+        (Action::Push, Some(8), None),
+        (Action::Push, None, None),
+        (Action::RecoverPush, Some(9), None),
+        (Action::RecoverPush, Some(9), Some(other)),
+    ];
+    assert_eq!(scopes, expected);
+    assert!(grants.iter().all(|grant| grant.repository == Some(ID) && grant.destination == agent.endpoint));
+}

@@ -1,0 +1,403 @@
+//! The registry behind `/metrics`. Labels have bounded cardinality (goals, repairs, outcomes,
+//! health states) and never name a repository.
+
+pub mod classic;
+pub mod loops;
+pub mod pushes;
+pub mod router;
+
+use trued_model::finding::FindingState;
+use trued_model::fleet::Health;
+use trued_model::goal::{GoalState, Severity};
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::encoding::text::encode;
+use prometheus_client::metrics::counter::Counter;
+use prometheus_client::metrics::family::Family;
+use prometheus_client::metrics::gauge::Gauge;
+use prometheus_client::registry::{Metric, Registry};
+use std::sync::atomic::AtomicU64;
+use std::time::Duration;
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct GoalLabels {
+    goal: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct GoalOutcomeLabels {
+    goal: String,
+    outcome: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct GoalStateLabels {
+    goal: String,
+    state: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct GoalSeverityLabels {
+    goal: String,
+    severity: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct RepairOutcomeLabels {
+    repair: String,
+    outcome: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct HealthLabels {
+    health: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct StateLabels {
+    state: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct CodeLabels {
+    code: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct OutcomeLabels {
+    outcome: String,
+}
+
+/// Empty label set, for a gauge that is absent until it is first set.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct NoLabels {}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FileserverLabels {
+    fileserver: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FileserverRackLabels {
+    fileserver: String,
+    rack: String,
+}
+
+/// All metrics of this process.
+#[derive(Debug)]
+pub struct Metrics {
+    registry: Registry,
+    goal_metrics: GoalMetrics,
+    repair_metrics: RepairMetrics,
+    dependency_metrics: DependencyMetrics,
+}
+
+/// Metrics about goals.
+#[derive(Debug)]
+struct GoalMetrics {
+    goal_findings: Family<GoalLabels, Gauge>,
+    goal_state: Family<GoalStateLabels, Gauge>,
+    goal_severity: Family<GoalSeverityLabels, Gauge>,
+    goal_muted: Family<GoalLabels, Gauge>,
+    goal_file_error: Family<GoalLabels, Gauge>,
+    goal_file_errors: Gauge,
+    paused: Gauge,
+    goal_evaluations: Family<GoalOutcomeLabels, Counter>,
+    forecast: Family<GoalLabels, Gauge>,
+    scan_drift: Counter,
+}
+
+impl GoalMetrics {
+    fn new(registry: &mut Registry) -> Self {
+        Self {
+            goal_findings: register(
+                "goal_findings",
+                "Open findings after the last completed evaluation",
+                registry,
+                <_>::default(),
+            ),
+            goal_state: register("goal_state", "1 for the goal's current state", registry, <_>::default()),
+            goal_severity: register("goal_severity", "1 for the goal's severity", registry, <_>::default()),
+            goal_muted: register("goal_muted", "1 while the goal's warning is muted", registry, <_>::default()),
+            goal_file_error: register(
+                "goal_file_error",
+                "1 if the goal's file is invalid and not in use",
+                registry,
+                <_>::default(),
+            ),
+            goal_file_errors: register(
+                "goal_file_errors",
+                "Goals whose file is invalid and not in use",
+                registry,
+                <_>::default(),
+            ),
+            paused: register("goals_paused", "Goals paused by an operator", registry, <_>::default()),
+            goal_evaluations: register(
+                "goal_evaluations",
+                "Completed evaluations by outcome",
+                registry,
+                <_>::default(),
+            ),
+            forecast: register(
+                "goal_forecast_seconds",
+                "Estimated time until the goal's last finding closes at the current rate",
+                registry,
+                <_>::default(),
+            ),
+            scan_drift: register(
+                "audit_drift",
+                "Violations outside the candidate set and incorrect counts found by the background scan",
+                registry,
+                <_>::default(),
+            ),
+        }
+    }
+}
+
+/// Metrics about repairs, the backlog, fileservers and health checks.
+#[derive(Debug)]
+struct RepairMetrics {
+    attempts: Family<RepairOutcomeLabels, Counter>,
+    backlog: Family<StateLabels, Gauge>,
+    backlog_age: Gauge,
+    fileservers: Family<HealthLabels, Gauge>,
+    disk_used: Family<FileserverRackLabels, Gauge>,
+    disk_capacity: Family<FileserverRackLabels, Gauge>,
+    locks_removed: Family<FileserverLabels, Gauge>,
+    health: Family<CodeLabels, Gauge>,
+}
+
+impl RepairMetrics {
+    fn new(registry: &mut Registry) -> Self {
+        Self {
+            attempts: register("attempts", "Completed attempts by repair and outcome", registry, <_>::default()),
+            backlog: register(
+                "backlog_findings",
+                "Findings that need a repair, by state",
+                registry,
+                <_>::default(),
+            ),
+            backlog_age: register(
+                "backlog_oldest_seconds",
+                "Age of the oldest finding that needs a repair",
+                registry,
+                <_>::default(),
+            ),
+            fileservers: register("fileservers", "Fileservers by last observed health", registry, <_>::default()),
+            disk_used: register(
+                "fileserver_disk_used_bytes",
+                "Disk space used on the fileserver",
+                registry,
+                <_>::default(),
+            ),
+            disk_capacity: register(
+                "fileserver_disk_capacity_bytes",
+                "Usable disk capacity of the fileserver",
+                registry,
+                <_>::default(),
+            ),
+            locks_removed: register(
+                "fileserver_locks_removed",
+                "Stale git lock files removed by the agent since it started",
+                registry,
+                <_>::default(),
+            ),
+            health: register("health_code", "1 while the health code is raised", registry, <_>::default()),
+        }
+    }
+}
+
+/// Metrics about the database and Redis.
+#[derive(Debug)]
+struct DependencyMetrics {
+    notifications: Family<OutcomeLabels, Counter>,
+    redis_up: Family<NoLabels, Gauge>,
+    sql_up: Gauge,
+    sql_round_trip: Family<NoLabels, Gauge<f64, AtomicU64>>,
+    rate_ratio: Gauge<f64, AtomicU64>,
+}
+
+impl DependencyMetrics {
+    fn new(registry: &mut Registry) -> Self {
+        Self {
+            notifications: register(
+                "queue_reminders",
+                "Notifications for other processes, by whether Redis accepted them",
+                registry,
+                <_>::default(),
+            ),
+            redis_up: register("redis_up", "1 while Redis accepts writes from this process", registry, <_>::default()),
+            sql_up: register("sql_up", "1 while the database is reachable and writable", registry, <_>::default()),
+            sql_round_trip: register(
+                "sql_round_trip_seconds",
+                "Latest database round-trip time",
+                registry,
+                <_>::default(),
+            ),
+            rate_ratio: register(
+                "pressure_pace_ratio",
+                "Dispatch and evaluation rate relative to normal; below 1 under database backpressure",
+                registry,
+                <_>::default(),
+            ),
+        }
+    }
+}
+
+/// Registers a metric and returns it.
+fn register<M: Metric + Clone>(name: &str, help: &str, registry: &mut Registry, metric: M) -> M {
+    registry.register(name, help, metric.clone());
+    metric
+}
+
+impl Default for Metrics {
+    fn default() -> Self {
+        let mut registry = Registry::with_prefix("trued");
+        Self {
+            goal_metrics: GoalMetrics::new(&mut registry),
+            repair_metrics: RepairMetrics::new(&mut registry),
+            dependency_metrics: DependencyMetrics::new(&mut registry),
+            registry,
+        }
+    }
+}
+
+impl Metrics {
+    /// Sets a goal's state, finding count and file error flag.
+    pub fn goal(&self, goal: &str, state: GoalState, findings: i64, file_error: bool) {
+        self.goal_metrics.goal_findings.get_or_create(&GoalLabels { goal: goal.into() }).set(findings);
+        self.goal_metrics.goal_file_error.get_or_create(&GoalLabels { goal: goal.into() }).set(i64::from(file_error));
+        for variant in GoalState::ALL {
+            let labels = GoalStateLabels { goal: goal.into(), state: variant.to_string() };
+            self.goal_metrics.goal_state.get_or_create(&labels).set(i64::from(*variant == state));
+        }
+    }
+
+    /// Sets a goal's severity.
+    pub fn severity(&self, goal: &str, severity: Severity) {
+        for variant in Severity::ALL {
+            let labels = GoalSeverityLabels { goal: goal.into(), severity: variant.to_string() };
+            self.goal_metrics.goal_severity.get_or_create(&labels).set(i64::from(*variant == severity));
+        }
+    }
+
+    /// Sets whether an operator has muted the goal's warning.
+    pub fn goal_muted(&self, goal: &str, muted: bool) {
+        self.goal_metrics.goal_muted.get_or_create(&GoalLabels { goal: goal.into() }).set(i64::from(muted));
+    }
+
+    /// Removes a goal's status gauges.
+    pub fn remove_goal(&self, goal: &str) {
+        let label = GoalLabels { goal: goal.into() };
+        self.goal_metrics.goal_findings.remove(&label);
+        self.goal_metrics.goal_file_error.remove(&label);
+        self.goal_metrics.goal_muted.remove(&label);
+        for state in GoalState::ALL {
+            let labels = GoalStateLabels { goal: goal.into(), state: state.to_string() };
+            self.goal_metrics.goal_state.remove(&labels);
+        }
+        for severity in Severity::ALL {
+            let labels = GoalSeverityLabels { goal: goal.into(), severity: severity.to_string() };
+            self.goal_metrics.goal_severity.remove(&labels);
+        }
+    }
+
+    /// Sets the numbers of goals with an invalid file and of paused goals.
+    pub fn goals(&self, file_errors: usize, paused: usize) {
+        self.goal_metrics.goal_file_errors.set(i64::try_from(file_errors).unwrap_or(i64::MAX));
+        self.goal_metrics.paused.set(i64::try_from(paused).unwrap_or(i64::MAX));
+    }
+
+    /// Counts completed evaluations.
+    pub fn evaluations(&self, goal: &str, outcome: GoalState, count: u64) {
+        let labels = GoalOutcomeLabels { goal: goal.into(), outcome: outcome.to_string() };
+        self.goal_metrics.goal_evaluations.get_or_create(&labels).inc_by(count);
+    }
+
+    /// Counts completed attempts.
+    pub fn attempts(&self, repair: &str, outcome: &str, count: u64) {
+        let labels = RepairOutcomeLabels { repair: repair.into(), outcome: outcome.into() };
+        self.repair_metrics.attempts.get_or_create(&labels).inc_by(count);
+    }
+
+    /// Sets the number of fileservers in one health state.
+    pub fn fileservers(&self, health: Health, count: i64) {
+        self.repair_metrics.fileservers.get_or_create(&HealthLabels { health: health.to_string() }).set(count);
+    }
+
+    /// Sets a fileserver's disk usage and capacity in bytes.
+    pub fn disk(&self, fileserver: &str, rack: &str, used: i64, capacity: i64) {
+        let label = FileserverRackLabels { fileserver: fileserver.into(), rack: rack.into() };
+        self.repair_metrics.disk_used.get_or_create(&label).set(used);
+        self.repair_metrics.disk_capacity.get_or_create(&label).set(capacity);
+    }
+
+    /// Replaces the estimated times until goals are met. Omitted goals are met or have no estimate.
+    pub fn forecasts<'a>(&self, seconds: impl Iterator<Item = (&'a str, i64)>) {
+        self.goal_metrics.forecast.clear();
+        for (goal, seconds) in seconds {
+            self.goal_metrics.forecast.get_or_create(&GoalLabels { goal: goal.into() }).set(seconds);
+        }
+    }
+
+    /// Sets the number of backlog findings in one state.
+    pub fn backlog(&self, state: FindingState, count: i64) {
+        self.repair_metrics.backlog.get_or_create(&StateLabels { state: state.to_string() }).set(count);
+    }
+
+    /// Sets the age of the oldest finding in the backlog.
+    pub fn backlog_age(&self, seconds: i64) {
+        self.repair_metrics.backlog_age.set(seconds);
+    }
+
+    /// Sets whether a health code is raised.
+    pub fn health(&self, code: &str, raised: bool) {
+        self.repair_metrics.health.get_or_create(&CodeLabels { code: code.into() }).set(i64::from(raised));
+    }
+
+    /// Counts discrepancies found by the background scan.
+    pub fn drift(&self, count: u64) {
+        self.goal_metrics.scan_drift.inc_by(count);
+    }
+
+    /// Counts notifications for other processes.
+    pub fn notifications(&self, outcome: &str, count: u64) {
+        self.dependency_metrics.notifications.get_or_create(&OutcomeLabels { outcome: outcome.into() }).inc_by(count);
+    }
+
+    /// Sets whether the database is usable, and its round-trip time if measured.
+    pub fn database(&self, up: bool, round_trip: Option<Duration>) {
+        self.dependency_metrics.sql_up.set(i64::from(up));
+        if let Some(round_trip) = round_trip {
+            self.dependency_metrics.sql_round_trip.get_or_create(&NoLabels::default()).set(round_trip.as_secs_f64());
+        }
+    }
+
+    /// Sets the controller's rate as a percentage of its normal rate.
+    pub fn rate_ratio(&self, percent: u32) {
+        self.dependency_metrics.rate_ratio.set(f64::from(percent) / 100.0);
+    }
+
+    /// Sets whether Redis accepts writes.
+    pub fn redis(&self, up: bool) {
+        self.dependency_metrics.redis_up.get_or_create(&NoLabels::default()).set(i64::from(up));
+    }
+
+    /// Sets the number of stale git lock files that a fileserver's agent has removed.
+    pub fn locks_removed(&self, fileserver: &str, count: i64) {
+        let label = FileserverLabels { fileserver: fileserver.to_owned() };
+        self.repair_metrics.locks_removed.get_or_create(&label).set(count);
+    }
+
+    /// Encodes all metrics as `OpenMetrics` text.
+    ///
+    /// # Errors
+    /// Never fails in practice, because it writes to a string.
+    pub fn text(&self) -> Result<String, std::fmt::Error> {
+        let mut text = String::new();
+        encode(&mut text, &self.registry)?;
+        Ok(text)
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,448 @@
+//! Tests the built-in goals against their fixtures, and the handling of faulty goals, on both
+//! database engines.
+
+use crate::goal_support::{GoalTestDatabase, engines};
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tokio::sync::mpsc;
+use trued_goals::fixture::{self, Fixture, FixtureDatabase};
+use trued_goals::library::{self, GoalLibrary, RepairSubjects};
+use trued_goals::session::{GoalError, GoalEvaluator};
+use trued_goals::builtin;
+use trued_goals::{SqlEngine, Goal};
+use trued_model::finding::Subject;
+use trued_model::id::RepositoryId;
+
+fn repairs() -> RepairSubjects {
+    let shipped = trued_planner::library::shipped().unwrap();
+    shipped.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect()
+}
+
+fn goals_dir() -> &'static Path {
+    Path::new(concat!(env!("CARGO_MANIFEST_DIR"), "/goals"))
+}
+
+fn goal(engine: SqlEngine, subject: &str, header: &str, sql: &str) -> Goal {
+    let text = format!("-- goal: x\n-- summary: X.\n-- subject: {subject}\n{header}--\n{sql}\n");
+    Goal::parse(Path::new("goals/x.sql"), &text, engine).unwrap()
+}
+
+/// Returns every subject, and whether the result was truncated.
+async fn evaluate(source: &GoalEvaluator, goal: &Goal) -> Result<(Vec<String>, bool), GoalError> {
+    let (rows, evaluated) = source.collect(goal, u64::MAX).await?;
+    let rows: Vec<_> = rows.into_iter().map(|row| row.subject.to_string()).collect();
+    assert_eq!(evaluated.rows, rows.len() as u64);
+    Ok((rows, evaluated.truncated))
+}
+
+async fn run_fixture(scratch: &mut FixtureDatabase, source: &GoalEvaluator, goal: &Goal) -> Vec<String> {
+    let path = goals_dir().join("tests").join(format!("{}.toml", goal.name));
+    let text = std::fs::read_to_string(&path).unwrap();
+    let fixture = Fixture::parse_for(&path, &text, goal.subject).unwrap();
+    assert!(fixture.case.iter().any(|case| case.expect.is_empty()), "{}: no case in which the goal is met", goal.name);
+    assert!(fixture.case.iter().any(|case| !case.expect.is_empty()), "{}: no case in which the goal is unmet", goal.name);
+    let mut failed = Vec::new();
+    for case in &fixture.case {
+        if let Some(diff) = fixture::run(scratch, source, goal, case).await.unwrap() {
+            failed.push(format!("{} on {:?}: {}\n{diff}", goal.name, source.engine(), case.name));
+        }
+    }
+    failed
+}
+
+#[tokio::test]
+async fn builtin_goals_pass_their_fixtures() {
+    let mut failed = Vec::new();
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+        for goal in library::builtin_goals(source.engine()).unwrap() {
+            failed.extend(run_fixture(&mut scratch, &source, &goal).await);
+        }
+        drop(scratch);
+        tables.drop().await;
+    }
+    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+}
+
+#[tokio::test]
+async fn fixture_mismatch_produces_diff() {
+    let tables = GoalTestDatabase::sqlite().await;
+    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    let text = "[[case]]\nname = 'x'\nrepositories = [{ name = 'p', on = ['a'] }, { name = 'q', on = ['a', 'b', 'c'] }]\nexpect = ['q']";
+    let fixture = Fixture::parse(Path::new("x.toml"), text).unwrap();
+    let goal =
+        library::builtin_goals(SqlEngine::Sqlite).unwrap().into_iter().find(|goal| goal.name == "replicas-suffice");
+    let diff = fixture::run(&mut scratch, &tables.source(), &goal.unwrap(), &fixture.case[0])
+        .await
+        .unwrap()
+        .unwrap();
+    assert!(
+        diff.contains("- q (expected")
+            && diff.contains("+ p (returned, and not expected; 1 of 3 copies; the case says "),
+        "{diff}"
+    );
+}
+
+#[tokio::test]
+async fn builtin_goal_directory_loads_without_errors() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let library = GoalLibrary::load(goals_dir(), tables.source(), repairs()).await.unwrap();
+        let errors: Vec<_> = library.entries().filter_map(|entry| entry.error.clone()).collect();
+        assert_eq!(errors, Vec::<String>::new());
+        assert_eq!(library.running().count(), builtin::FILES.len());
+        tables.drop().await;
+    }
+}
+
+/// After each invalid edit the last valid version keeps running, and the error gives the file,
+/// line, column and SQLSTATE.
+#[tokio::test]
+async fn invalid_edit_keeps_previous_version_and_reports_location() {
+    let valid = "-- goal: x\n-- summary: X.\n-- subject: repository\n--\nSELECT r.repository_id\n  FROM replicas r\n WHERE NOT r.in_sync\n";
+    let edits: [(&str, &str, &str); 12] = [
+        ("42601 empty", "", "x.sql:1:1: the file is empty"),
+        ("42601 half a header", &valid[..20], "x.sql:2:10: the file ends in the middle"),
+        ("42601 half-written", &valid[..valid.len() - 9], "x.sql:7:13: the file ends in the middle"),
+        (
+            "42601 half a parenthesis",
+            &valid.replace("WHERE NOT", "WHERE (NOT"),
+            "x.sql:7:8: this parenthesis is not closed",
+        ),
+        ("42601 syntax error", &valid.replace("WHERE NOT", "WHERE WHERE NOT"), "x.sql:7:8: "),
+        ("42601 no comma", &valid.replace("y_id\n", "y_id AS repository_id 'of '\n"), "x.sql:5:41: "),
+        ("42703 wrong column", &valid.replace("r.in_sync", "r.in_sink"), "in_sink"),
+        ("42P01 wrong table", &valid.replace("replicas r", "replica r"), "did you mean \"replicas\"?"),
+        (
+            "42703 wrong subject",
+            &valid.replace("r.repository_id", "r.repository_id AS repo_id"),
+            "did you mean \"repository_id\"?",
+        ),
+        ("25006 DELETE", &valid.replace("SELECT r.repository_id", "DELETE"), "x.sql:5:1: a goal is one"),
+        (
+            "42601 two statements",
+            &valid.replace("r.in_sync", "r.in_sync; DELETE FROM replicas"),
+            "x.sql:7:23: a second statement",
+        ),
+        (
+            "42501 pg_sleep",
+            &valid.replace("NOT r.in_sync", "pg_sleep(100) IS NULL"),
+            "x.sql:7:8: pg_sleep() is refused",
+        ),
+    ];
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("x.sql");
+        std::fs::write(&path, valid).unwrap();
+        let mut library = GoalLibrary::load(dir.path(), tables.source(), repairs()).await.unwrap();
+        let digest = library.get("x").unwrap().running.as_ref().unwrap().digest.clone();
+        for (label, text, expected) in &edits {
+            std::fs::write(&path, text).unwrap();
+            assert!(library.reload().await.unwrap(), "{label}");
+            let entry = library.get("x").unwrap();
+            assert_eq!(entry.running.as_ref().unwrap().digest, digest, "{label}");
+            let error = entry.error.as_deref().unwrap();
+            let code = format!(" ({}); ", label.split(' ').next().unwrap());
+            assert!(error.contains(expected) && error.contains(&code), "{label}: {error}");
+            let location = error.strip_prefix(path.to_str().unwrap()).unwrap();
+            let mut numbers = location.split(':').skip(1).map(str::parse::<usize>);
+            assert!(
+                matches!((numbers.next(), numbers.next()), (Some(Ok(_)), Some(Ok(_)))),
+                "{label}: {error}"
+            );
+            let running = entry.running.clone().unwrap();
+            assert_eq!(evaluate(&tables.source(), &running).await.unwrap(), (vec![], false));
+        }
+        std::fs::write(&path, valid).unwrap();
+        assert!(library.reload().await.unwrap());
+        assert_eq!(library.get("x").unwrap().error, None);
+        tables.drop().await;
+    }
+}
+
+/// On both engines, the error gives the location and lists the valid names.
+#[tokio::test]
+async fn unknown_name_error_lists_valid_names() {
+    let query = |table: &str, condition: &str| {
+        format!("SELECT p.id AS repository_id\n  FROM {table} p WHERE {condition}")
+    };
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        for (sql, location, expected_message) in [
+            // Columns maintained by the database are listed too.
+            (query("repositories", "zorkmid > 3"), "6:29: ", ", miscounted, crowded"),
+            (query("zorkmids", "TRUE"), "6:8", "; tables and views: adoptions, attempt_history, "),
+            (
+                query("repositories", "q.bytes > 3"),
+                "6:29: ",
+                "no table of the query is called q (it reads repositories)",
+            ),
+            (query("fileservers f, racks", "name = 'a'"), "6:", "; say which: f.name or p.name"),
+            (query("repositories", "lenght(name) > 3"), "6:29: ", "length"),
+            (query("repositories", "bytes > 1GiB"), "6:", ""),
+            (query("repositories", "bytes > > 1"), "6:", ""),
+        ] {
+            let problem = source.check(&goal(source.engine(), "repository", "", &sql)).await.unwrap_err();
+            let lenght = sql.contains("lenght") && source.engine() == SqlEngine::Postgres;
+            assert!(problem.message.starts_with(&format!("goals/x.sql:{location}")), "{sql}: {problem}");
+            assert!(problem.message.contains(expected_message) || lenght, "{sql}: {problem}");
+        }
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn unknown_column_error_has_location_and_suggestion() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let sql = "SELECT p.id AS repository_id, :now AS \"ä\",\n       f.rack\n  FROM repositories p, fileservers f";
+        let problem = source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        assert!(problem.is_definition_error);
+        assert!(problem.message.starts_with("goals/x.sql:6:"), "{problem}");
+        assert!(problem.message.contains("did you mean \"rack_id\"?"), "{problem}");
+        if source.engine() == SqlEngine::Postgres {
+            assert!(
+                problem.message.starts_with("goals/x.sql:6:8: column f.rack does not exist (42703)"),
+                "{problem}"
+            );
+        }
+        let numbers =
+            goal(source.engine(), "repository", "", "SELECT name AS repository_id FROM repositories");
+        let problem = source.check(&numbers).await.unwrap_err();
+        assert!(
+            problem.message.contains("column \"repository_id\" is text and must be a number"),
+            "{problem}"
+        );
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn slow_query_times_out_without_blocking_others() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let endless = goal(
+            source.engine(),
+            "repository",
+            "-- timeout: 1500ms\n",
+            "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 0 OR i > 0)\n\
+             SELECT count(*) AS repository_id FROM n WHERE i < 0",
+        );
+        source.check(&endless).await.unwrap();
+        let quick = goal(source.engine(), "key", "", "SELECT 'a' AS key");
+        let started = Instant::now();
+        let others = async {
+            let mut slowest = Duration::ZERO;
+            while started.elapsed() < Duration::from_secs(1) {
+                let start = Instant::now();
+                assert_eq!(evaluate(&source, &quick).await.unwrap().0, ["key:a"]);
+                slowest = slowest.max(start.elapsed());
+            }
+            slowest
+        };
+        let (result, slowest) = tokio::join!(evaluate(&source, &endless), others);
+        let problem = result.unwrap_err();
+        let expected_message = "goals/x.sql:6:1: timed out after 1500ms (57014); ";
+        assert!(problem.message.starts_with(expected_message), "{problem}");
+        assert!(!problem.is_definition_error);
+        assert!(started.elapsed() < Duration::from_millis(3_400), "{:?}", started.elapsed());
+        assert!(slowest < Duration::from_secs(1), "{slowest:?}");
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn rows_beyond_max_rows_are_dropped() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT i AS repository_id FROM n";
+        let bounded = goal(source.engine(), "repository", "-- max-rows: 1200\n", sql);
+        let (rows, more) = evaluate(&source, &bounded).await.unwrap();
+        assert_eq!((rows.len(), more), (1_200, true));
+        let exact = goal(source.engine(), "repository", "-- max-rows: 5000\n", sql);
+        let (rows, more) = evaluate(&source, &exact).await.unwrap();
+        assert_eq!((rows.len(), more), (5_000, false));
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn parameters_and_evidence_preserve_types() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let goal = goal(
+            source.engine(),
+            "key",
+            "-- param: age = 7d\n-- param: size = 2MiB\n-- param: share = 25%\n-- param: word = it's\n",
+            "SELECT :word AS key, :age AS age, :size AS size, :share AS share, :now - :age AS since,\n\
+                    CASE WHEN :share < 0.3 THEN 'small' ELSE 'big' END AS reason",
+        );
+        source.check(&goal).await.unwrap();
+        let (sender, mut receiver) = mpsc::channel(2);
+        let evaluated = source.evaluate(&goal, sender).await.unwrap();
+        let row = receiver.recv().await.unwrap().remove(0);
+        assert_eq!(row.subject, Subject::Key("it's".to_owned()));
+        assert_eq!(row.reason.as_deref(), Some("small"));
+        assert_eq!(row.evidence["age"], 604_800_000);
+        assert_eq!(row.evidence["size"], 2_097_152);
+        assert_eq!(row.evidence["share"], 0.25);
+        assert_eq!(row.evidence["since"], evaluated.now - 604_800_000);
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn invalid_row_error_names_row_and_column() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let sql = "SELECT 1 AS repository_id, 5 AS priority UNION ALL SELECT 2, 5000";
+        let problem = evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        assert!(
+            problem.message.contains(": row 2: column \"priority\" is 5000, not between 0 and 999")
+                && !problem.message.starts_with("goals/x.sql: "),
+            "{}",
+            problem.message
+        );
+        let sql = "SELECT NULLIF(i, 1) AS repository_id FROM (SELECT 1 AS i) AS one";
+        let problem = evaluate(&source, &goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        assert!(
+            problem.message.contains(": row 1: column \"repository_id\" is NULL or missing"),
+            "{}",
+            problem.message
+        );
+        assert!(problem.is_definition_error);
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn population_comes_from_counters_or_a_query() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        for (population, expected) in
+            [("", None), ("repositories", Some(0)), ("SELECT 40 + 2 AS n", Some(42))]
+        {
+            let header =
+                if population.is_empty() { String::new() } else { format!("-- population: {population}\n") };
+            let goal = goal(source.engine(), "key", &header, "SELECT 'a' AS key");
+            source.check(&goal).await.unwrap();
+            let (sender, mut receiver) = mpsc::channel(2);
+            assert_eq!(source.evaluate(&goal, sender).await.unwrap().population, expected);
+            assert!(receiver.recv().await.is_some());
+        }
+        let names = goal(source.engine(), "key", "-- population: SELECT 'p' AS n\n", "SELECT 'a' AS key");
+        let message = source.collect(&names, 1).await.unwrap_err().message;
+        assert!(
+            message.starts_with("goals/x.sql:4:16: population: the query returns no whole number"),
+            "{message}"
+        );
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn session_is_read_only() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let mut goal =
+            goal(source.engine(), "repository", "", "SELECT id AS repository_id FROM repositories");
+        // Simulate a write that got past the tokenizer.
+        goal.query.text = match source.engine() {
+            SqlEngine::Sqlite => {
+                "INSERT INTO racks (name) VALUES ('r') RETURNING id AS repository_id".to_owned()
+            }
+            SqlEngine::Postgres => "SELECT nextval('racks_id_seq') AS repository_id".to_owned(),
+        };
+        let problem = evaluate(&source, &goal).await.unwrap_err();
+        assert!(problem.message.to_lowercase().contains("read"), "{problem}");
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn unreachable_database_is_not_a_goal_file_error() {
+    for url in ["sqlite:/nowhere/at/all.sqlite", "postgres://nobody@127.0.0.1:1/none"] {
+        let source = GoalEvaluator::new(url).unwrap();
+        let goal = goal(source.engine(), "key", "", "SELECT 'a' AS key");
+        let problem = evaluate(&source, &goal).await.unwrap_err();
+        assert!(!problem.is_definition_error, "{problem}");
+        assert!(source.recheck(&goal, &Subject::Repository(RepositoryId(1))).await.is_err());
+    }
+    assert!(GoalEvaluator::new("mysql://x").is_err());
+}
+
+/// Whether this process has the file open.
+fn is_open(path: &Path) -> bool {
+    let descriptors = std::fs::read_dir("/proc/self/fd").unwrap().flatten();
+    descriptors.filter_map(|entry| std::fs::read_link(entry.path()).ok()).any(|target| target == path)
+}
+
+#[tokio::test]
+async fn cancelled_evaluation_stops_before_timeout() {
+    let tables = GoalTestDatabase::sqlite().await;
+    let source = tables.source();
+    let sql = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) AS repository_id FROM n";
+    let endless = goal(SqlEngine::Sqlite, "repository", "-- timeout: 10m\n", sql);
+    let path = Path::new(tables.url.strip_prefix("sqlite:").unwrap()).canonicalize().unwrap();
+    let waited = tokio::time::timeout(Duration::from_millis(300), evaluate(&source, &endless)).await;
+    assert!(waited.is_err());
+    let deadline = Instant::now() + Duration::from_secs(10);
+    while is_open(&path) {
+        assert!(Instant::now() < deadline, "the connection is still open");
+        tokio::task::yield_now().await;
+    }
+}
+
+#[tokio::test]
+async fn replication_goals_never_return_the_same_repository() {
+    let tables = GoalTestDatabase::sqlite().await;
+    let source = tables.source();
+    let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+    let shipped = library::builtin_goals(SqlEngine::Sqlite).unwrap();
+    let named = |name: &str| shipped.iter().find(|goal| goal.name == name).unwrap();
+    let pair = [named("replicas-suffice"), named("racks-differ")];
+    for goal in &shipped {
+        let path = goals_dir().join("tests").join(format!("{}.toml", goal.name));
+        for case in Fixture::parse(&path, &std::fs::read_to_string(&path).unwrap()).unwrap().case {
+            fixture::run(&mut scratch, &source, goal, &case).await.unwrap();
+            let mut subjects = Vec::new();
+            for goal in pair {
+                let (sender, mut receiver) = mpsc::channel(10);
+                source.evaluate_at(goal, Some(fixture::FIXTURE_TIME), sender).await.unwrap();
+                while let Some(rows) = receiver.recv().await {
+                    subjects.extend(rows.into_iter().map(|row| row.subject));
+                }
+            }
+            let returned = subjects.len();
+            subjects.sort();
+            subjects.dedup();
+            assert_eq!(subjects.len(), returned, "{}: {}", goal.name, case.name);
+        }
+    }
+}
+
+#[tokio::test]
+async fn unknown_quoted_identifier_is_an_error() {
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let sql = "SELECT id AS repository_id FROM repositories WHERE \"nmae\" = 'x'";
+        let problem = source.check(&goal(source.engine(), "repository", "", sql)).await.unwrap_err();
+        assert!(
+            problem.message.contains("x.sql:5:52: ") && problem.message.contains("did you mean \"name\"?"),
+            "{problem}"
+        );
+        tables.drop().await;
+    }
+}

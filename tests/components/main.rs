@@ -1,0 +1,14 @@
+//! Tests that combine several crates in one process.
+
+#![allow(clippy::unwrap_used, clippy::expect_used, reason = "tests may panic")]
+
+mod balance;
+mod databases;
+mod dry_runs;
+mod fuzz;
+mod goal_sandbox;
+mod goal_support;
+mod goals;
+mod push_protocol;
+mod recipes;
+mod simulation;

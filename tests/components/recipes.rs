@@ -1,0 +1,97 @@
+//! Tests the examples in `docs/writing-a-goal.md` on both engines. The first goal must pass its
+//! fixture, and each recipe must load, run and return the documented subjects.
+
+use crate::goal_support::{GoalTestDatabase, engines};
+use std::path::Path;
+use trued_goals::fixture::{self, FixtureCase, Expected, Fixture, FixtureDatabase};
+use trued_goals::{SqlEngine, Goal, library};
+use trued_model::goal::SubjectKind;
+
+const PAGE: &str = include_str!("../../docs/writing-a-goal.md");
+
+/// A fenced code block and the first non-empty line after it.
+struct CodeBlock {
+    text: String,
+    after: String,
+}
+
+fn blocks(language: &str) -> Vec<CodeBlock> {
+    let opening = format!("```{language}\n");
+    let parts = PAGE.split(&opening).skip(1).map(|part| part.split_once("\n```").unwrap());
+    let after = |rest: &str| rest.lines().find(|line| !line.is_empty()).unwrap_or_default().to_owned();
+    parts.map(|(text, rest)| CodeBlock { text: format!("{text}\n"), after: after(rest) }).collect()
+}
+
+fn goal(text: &str, engine: SqlEngine) -> Goal {
+    let name = text.lines().next().unwrap().strip_prefix("-- goal:").unwrap().trim();
+    Goal::parse(Path::new(&format!("{name}.sql")), text, engine).unwrap_or_else(|error| panic!("{error}"))
+}
+
+fn cases(text: &str) -> Vec<FixtureCase> {
+    Fixture::parse(Path::new("docs/writing-a-goal.md"), text).unwrap().case
+}
+
+/// Parses the subjects from a sentence such as "Returns `a`, `b`.".
+fn documented_subjects(line: &str) -> Vec<Expected> {
+    let sentence = line.strip_prefix("Returns ").unwrap_or_else(|| panic!("no `Returns …`: {line}"));
+    let subjects = sentence.split("`. ").next().unwrap().split('`').skip(1).step_by(2);
+    subjects.map(Expected::subject).collect()
+}
+
+#[tokio::test]
+async fn first_example_passes_its_fixture() {
+    let (first, fixture) = (&blocks("sql")[0], cases(&blocks("toml")[0].text));
+    assert!(fixture.iter().any(|case| case.expect.is_empty()) && fixture.len() > 1);
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+        let goal = goal(&first.text, source.engine());
+        source.check(&goal).await.unwrap();
+        for case in &fixture {
+            let diff = fixture::run(&mut scratch, &source, &goal, case).await.unwrap();
+            assert_eq!(diff, None, "{} on {:?}", case.name, source.engine());
+        }
+        drop(scratch);
+        tables.drop().await;
+    }
+}
+
+#[tokio::test]
+async fn recipes_return_documented_subjects() {
+    // Skip the goal that queries an external forge database.
+    let recipes: Vec<CodeBlock> =
+        blocks("sql").into_iter().skip(1).filter(|block| !block.text.contains("-- database:")).collect();
+    assert_eq!(recipes.len(), 20, "the page should have twenty recipes");
+    assert_eq!(PAGE.matches("\n### ").count(), 21, "expected one heading per recipe and one for the example fleet");
+    let fleet = cases(&blocks("toml").last().unwrap().text).remove(0);
+    let known = trued_planner::library::shipped().unwrap();
+    let known = known.by_name.iter().map(|(name, repair)| (name.clone(), repair.subject)).collect();
+    let mut failed = Vec::new();
+    for server in engines() {
+        let tables = GoalTestDatabase::new(server.as_deref()).await;
+        let source = tables.source();
+        let mut scratch = FixtureDatabase::connect(&tables.url).await.unwrap();
+        for recipe in &recipes {
+            let goal = goal(&recipe.text, source.engine());
+            library::check(&goal.path, &recipe.text, &source, &known).await.unwrap();
+            let case = FixtureCase { expect: documented_subjects(&recipe.after), ..fleet.clone() };
+            assert!(!case.expect.is_empty(), "{}: no expected subjects are documented", goal.name);
+            if let Some(diff) = fixture::run(&mut scratch, &source, &goal, &case).await.unwrap() {
+                failed.push(format!("{} on {:?}:\n{diff}", goal.name, source.engine()));
+            }
+        }
+        drop(scratch);
+        tables.drop().await;
+    }
+    assert!(failed.is_empty(), "{}", failed.join("\n\n"));
+}
+
+#[test]
+fn recipes_cover_every_subject_kind() {
+    let goals: Vec<_> = blocks("sql").iter().map(|block| goal(&block.text, SqlEngine::Sqlite)).collect();
+    for kind in SubjectKind::ALL {
+        assert!(goals.iter().any(|goal| goal.subject == *kind), "no recipe has subject kind {kind}");
+    }
+    assert!(goals.iter().any(|goal| goal.recheck.is_some()) && goals.iter().any(|goal| goal.candidates_only));
+}
